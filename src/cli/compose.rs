@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_compose::commands::{
     self, Choices, ContainerRow, ContainerState, DownOptions, ExecOptions, LogOptions, PullPolicy,
-    Session, UpOptions, printable,
+    RunOptions, Session, StartOptions, UpOptions, printable,
 };
 use sampan_compose::convert;
 use sampan_compose::diagnostic::Diagnostic;
@@ -100,26 +100,28 @@ impl Invocation<'_> {
         match self.action {
             Action::Config => self.config(),
             Action::Convert if !self.flag("inspect-images") => self.convert_offline(),
-            Action::Up | Action::Pull | Action::Convert => {
+            Action::Up | Action::Run | Action::Pull | Action::Convert => {
                 let project = self.load()?.project;
                 self.connect(&project.name, Some(&project))
             }
             // What runs must stay within reach when its file is broken or gone.
-            Action::Down | Action::Ps | Action::Logs | Action::Exec => {
-                match load::load(&self.files) {
-                    Ok(LoadedProject { project, .. }) => {
-                        self.connect(&project.name, Some(&project))
-                    }
-                    Err(errors) => {
-                        print_warnings(&errors.0);
-                        let name = load::project_name(&self.files);
-                        self.connect(
-                            &name.context("cannot tell the project's name; give it with -p")?,
-                            None,
-                        )
-                    }
+            Action::Down
+            | Action::Stop
+            | Action::Start
+            | Action::Restart
+            | Action::Ps
+            | Action::Logs
+            | Action::Exec => match load::load(&self.files) {
+                Ok(LoadedProject { project, .. }) => self.connect(&project.name, Some(&project)),
+                Err(errors) => {
+                    print_warnings(&errors.0);
+                    let name = load::project_name(&self.files);
+                    self.connect(
+                        &name.context("cannot tell the project's name; give it with -p")?,
+                        None,
+                    )
                 }
-            }
+            },
         }
     }
 
@@ -133,8 +135,14 @@ impl Invocation<'_> {
         texts(self.arguments, id).pop()
     }
 
+    fn number(&self, id: &str) -> Option<u32> {
+        self.arguments.try_get_one(id).ok().flatten().copied()
+    }
+
     fn services(&self) -> Vec<String> {
-        texts(self.arguments, SERVICE)
+        let mut services = texts(self.arguments, SERVICE);
+        services.extend(texts(self.arguments, COMMAND).into_iter().take(1));
+        services
     }
 
     fn is_json(&self) -> bool {
@@ -205,6 +213,22 @@ impl Invocation<'_> {
                     .await?;
                 arguments.extend(exec.into_iter().map(OsString::from));
                 tools::KUBECTL.run_without_defaults(&arguments)?;
+            }
+            Action::Stop => session.stop(project, &self.start_options()).await?,
+            Action::Start | Action::Restart => {
+                session
+                    .start_services(project, &self.start_options())
+                    .await?
+            }
+            Action::Run => {
+                let kubectl = tools::KUBECTL
+                    .without_defaults(&cluster_access::kubectl_flags(self.arguments)?)?;
+                let options = RunOptions {
+                    exec: self.exec_options(),
+                    entrypoint: self.text("entrypoint"),
+                    up: self.up_options()?,
+                };
+                std::process::exit(session.run(loaded()?, &options, kubectl).await?);
             }
             Action::Pull => {
                 let failures = session
@@ -291,14 +315,11 @@ impl Invocation<'_> {
     }
 
     fn up_options(&self) -> anyhow::Result<UpOptions> {
-        let seconds = self
-            .arguments
-            .get_one::<u32>("wait-timeout")
-            .filter(|seconds| **seconds > 0);
+        let seconds = self.number("wait-timeout").filter(|seconds| *seconds > 0);
         Ok(UpOptions {
             choices: self.choices()?,
             services: self.services(),
-            wait_timeout: seconds.map(|seconds| Duration::from_secs((*seconds).into())),
+            wait_timeout: seconds.map(|seconds| Duration::from_secs(seconds.into())),
             force_recreate: self.flag("force-recreate"),
             remove_orphans: self.flag("remove-orphans"),
             pull: self.text("pull").map(|policy| match policy.as_str() {
@@ -307,10 +328,12 @@ impl Invocation<'_> {
                 _ => PullPolicy::Missing,
             }),
             dry_run: self.flag("dry-run"),
+            one_off: None,
             may_ask: crate::confirm::is_interactive() && !self.flag("yes"),
             sizes: self
                 .arguments
-                .get_many::<(String, u64)>("size")
+                .try_get_many::<(String, u64)>("size")
+                .unwrap_or_default()
                 .into_iter()
                 .flatten()
                 .cloned()
@@ -335,9 +358,18 @@ impl Invocation<'_> {
         DownOptions {
             services: self.services(),
             volumes: self.flag("volumes"),
-            timeout_seconds: self.arguments.get_one("timeout").copied(),
+            timeout_seconds: self.number("timeout"),
             remove_orphans: self.flag("remove-orphans"),
             directory: files.project_name.is_none().then_some(directory),
+        }
+    }
+
+    fn start_options(&self) -> StartOptions {
+        StartOptions {
+            services: self.services(),
+            restarts: self.action == Action::Restart,
+            no_deps: self.flag("no-deps"),
+            timeout_seconds: self.number("timeout"),
         }
     }
 
@@ -367,7 +399,7 @@ impl Invocation<'_> {
         let mut words = texts(self.arguments, COMMAND).into_iter();
         ExecOptions {
             service: words.next().unwrap_or_default(),
-            index: self.arguments.get_one("index").copied().unwrap_or(1),
+            index: self.number("index").unwrap_or(1),
             command: words.skip_while(|word| word == "--").collect(),
             environment: texts(self.arguments, "env")
                 .into_iter()

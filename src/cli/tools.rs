@@ -126,6 +126,15 @@ impl Tool {
         self.exec(&settings, arguments.iter(), |_| Vec::new())
     }
 
+    /// Like [`Self::run_without_defaults`], but returns the command, for a caller that goes on afterwards.
+    pub(crate) fn without_defaults(
+        &self,
+        arguments: &[OsString],
+    ) -> anyhow::Result<std::process::Command> {
+        let settings = crate::cluster_access::installed_settings()?;
+        self.command(&settings, arguments.iter(), |_| Vec::new())
+    }
+
     /// The installer puts kubectl next to sampan, and a release's ctr below the agent's directory.
     fn find(&self, settings: &Settings) -> Option<PathBuf> {
         let own = std::env::current_exe().unwrap_or_default();
@@ -142,10 +151,21 @@ impl Tool {
         arguments: impl Iterator<Item = &'a OsString>,
         defaults: Defaults,
     ) -> anyhow::Result<()> {
+        let mut command = self.command(settings, arguments, defaults)?;
+        Err(command.exec())
+            .with_context(|| format!("cannot run {}", command.get_program().display()))
+    }
+
+    fn command<'a>(
+        &self,
+        settings: &Settings,
+        arguments: impl Iterator<Item = &'a OsString>,
+        defaults: Defaults,
+    ) -> anyhow::Result<std::process::Command> {
         let program = self
             .find(settings)
             .with_context(|| format!("{} is not installed: {}", self.name, self.how_to_get))?;
-        let mut command = std::process::Command::new(&program);
+        let mut command = std::process::Command::new(program);
         command.args(arguments);
         for (name, value) in defaults(settings) {
             if std::env::var_os(name).is_none_or(|set| set.is_empty()) {
@@ -154,7 +174,7 @@ impl Tool {
         }
         // The service's token is not for the tool or its plugins.
         command.env_remove("SAMPAN_TOKEN");
-        Err(command.exec()).with_context(|| format!("cannot run {}", program.display()))
+        Ok(command)
     }
 }
 

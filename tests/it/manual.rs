@@ -42,7 +42,7 @@ impl Call {
             ["install", "server" | "agent", ..] => drop(words.remove(0)),
             ["install", ..] => words[0] = "server",
             // From the service on, all words go to the container.
-            ["compose", "exec", ref rest @ ..] => {
+            ["compose", "exec" | "run", ref rest @ ..] => {
                 let flags = rest.iter().take_while(|word| word.starts_with('-')).count();
                 words.truncate(2 + flags);
             }

@@ -29,9 +29,13 @@ actions! {
     pub(super) enum Action {
         Up = "up",
         Down = "down",
+        Stop = "stop",
+        Start = "start",
+        Restart = "restart",
         Ps = "ps",
         Logs = "logs",
         Exec = "exec",
+        Run = "run",
         Pull = "pull",
         Config = "config",
         Convert = "convert",
@@ -42,10 +46,10 @@ actions! {
 #[rustfmt::skip]
 const MISSING_COMMANDS: &[(&[&str], &str)] = &[
     (&["build", "push", "publish", "commit", "watch"], NO_BUILD),
-    (&["start", "create", "unpause", "wait"], "use `sampan compose up [SERVICE]`"),
-    (&["stop", "kill", "rm", "pause"], "use `sampan compose down [SERVICE]`, which keeps all volumes"),
-    (&["restart"], "use `sampan compose up --force-recreate [SERVICE]`"),
-    (&["run", "attach", "top"], "use `sampan compose exec SERVICE COMMAND` in a running service"),
+    (&["create", "unpause", "wait"], "use `sampan compose up [SERVICE]`"),
+    (&["kill", "pause"], "use `sampan compose stop [SERVICE]`"),
+    (&["rm"], "use `sampan compose down [SERVICE]`, which keeps all volumes"),
+    (&["attach", "top"], "use `sampan compose exec SERVICE COMMAND` in a running service"),
     (&["images", "port"], "use `sampan compose ps`"),
     (&["scale"], NO_SCALE),
     (&["ls"], "each project is a namespace: use `sampan kubectl get namespaces`"),
@@ -70,6 +74,8 @@ const MISSING_FLAGS: &[(Action, &[&str], &str)] = &[
     (Action::Ps, &["filter", "status"], "filter the output of --format json"),
     (Action::Logs, &["until"], "use --timestamps, and filter the output"),
     (Action::Exec, &["detach", "privileged"], "a command runs in the foreground, with the privileges of its service"),
+    (Action::Run, &["build"], NO_BUILD),
+    (Action::Run, &["detach", "name", "label", "publish", "service-ports", "use-aliases", "volume", "cap-add", "cap-drop"], "write that into a service of an override file, and start it with `sampan compose up SERVICE`"),
 ];
 
 /// What to do instead of a command that we lack.
@@ -108,9 +114,13 @@ pub(crate) fn cli() -> Command {
         .subcommands([
             up(),
             down(),
+            stop(),
+            start(),
+            restart(),
             ps(),
             logs(),
             exec(),
+            run(),
             pull(),
             config(),
             convert(),
@@ -157,20 +167,12 @@ fn up() -> Command {
             .value_parser(parse_size)
             .help("Size of a replicated volume, or of each new one [default: twice its data]"),
         flag(
-            "no-copy",
-            "Start with empty volumes although Docker has some of this project",
-        ),
-        flag(
             "copy-again",
             "Take Docker's volumes and image versions again, and set this project's data aside",
         )
         .conflicts_with("no-copy"),
-        flag(
-            "no-docker-check",
-            "Go on although Docker cannot be asked, or uses the same directories",
-        ),
-        yes(),
     ])
+    .args(docker_data())
     .args(["no-build", "no-color", "quiet-pull"].map(without_effect))
 }
 
@@ -191,11 +193,33 @@ fn down() -> Command {
             "Then copy the volumes into Docker's, and set Docker's data aside",
         )
         .conflicts_with_all(["volumes", SERVICE]),
-        seconds("timeout")
-            .short('t')
-            .help("Time to stop before a kill [default: stop_grace_period]"),
+        timeout(),
         remove_orphans(),
         yes(),
+    ])
+}
+
+fn stop() -> Command {
+    subcommand(Action::Stop, "Stop the services until start or up").args([services(), timeout()])
+}
+
+fn start() -> Command {
+    subcommand(
+        Action::Start,
+        "Start stopped services, and wait until they are ready",
+    )
+    .args([services(), without_effect("wait")])
+}
+
+fn restart() -> Command {
+    subcommand(
+        Action::Restart,
+        "Restart the services, without applying changes of the file",
+    )
+    .args([
+        services(),
+        timeout(),
+        flag("no-deps", "Leave out the dependents with restart: true"),
     ])
 }
 
@@ -242,13 +266,8 @@ fn exec() -> Command {
             .num_args(2..)
             .trailing_var_arg(true)
             .help("The service, then the command and its arguments"),
-        flag("no-tty", "Do not allocate a terminal")
-            .short('T')
-            .alias("no-TTY"),
-        option("env", "NAME=VALUE")
-            .short('e')
-            .action(ArgAction::Append)
-            .help("Set a variable; needs env in the image"),
+        no_tty(),
+        env().help("Set a variable; needs env in the image"),
         option("workdir", "DIR")
             .short('w')
             .help("Run in this directory; needs sh in the image"),
@@ -262,6 +281,38 @@ fn exec() -> Command {
         without_effect("interactive").short('i'),
         without_effect("tty").short('t'),
     ])
+}
+
+fn run() -> Command {
+    subcommand(
+        Action::Run,
+        "Run a command in a new container of a service, and exit with its code",
+    )
+    .args([
+        Arg::new(COMMAND)
+            .value_names([SERVICE, COMMAND])
+            .required(true)
+            .num_args(1..)
+            .trailing_var_arg(true)
+            .help("The service, then the command [default: the service's]"),
+        flag("rm", "Accepted: the container is always removed"),
+        flag("no-deps", "Do not start the services that it depends on"),
+        option("entrypoint", "COMMAND").help("Replace the entrypoint"),
+        no_tty(),
+        env().help("Set a variable"),
+        option("workdir", "DIR")
+            .short('w')
+            .help("Run in this directory"),
+        option("user", "USER[:GROUP]")
+            .short('u')
+            .help("Run as this user"),
+        without_effect("interactive").short('i'),
+        without_effect("tty").short('t'),
+        without_effect("quiet-pull"),
+        remove_orphans(),
+    ])
+    .args(placement())
+    .args(docker_data())
 }
 
 fn pull() -> Command {
@@ -323,7 +374,14 @@ fn subcommand(action: Action, about: &'static str) -> Command {
     {
         for name in *names {
             let refusal = UnknownArgumentValueParser::suggest(*advice);
-            command = command.arg(flag(name, advice).value_parser(refusal).hide(true));
+            let is_short = action == Action::Run && ["detach", "publish", "volume"].contains(name);
+            let short = name.chars().next().filter(|_| is_short);
+            command = command.arg(
+                flag(name, advice)
+                    .short(short)
+                    .value_parser(refusal)
+                    .hide(true),
+            );
         }
     }
     command
@@ -361,6 +419,39 @@ fn services() -> Arg {
     Arg::new(SERVICE)
         .action(ArgAction::Append)
         .help("Services [default: all]")
+}
+
+fn timeout() -> Arg {
+    seconds("timeout")
+        .short('t')
+        .help("Time to stop before a kill [default: stop_grace_period]")
+}
+
+fn no_tty() -> Arg {
+    flag("no-tty", "Do not allocate a terminal")
+        .short('T')
+        .alias("no-TTY")
+}
+
+fn env() -> Arg {
+    option("env", "NAME=VALUE")
+        .short('e')
+        .action(ArgAction::Append)
+}
+
+/// The flags of a command that may be the first to create the project's volumes.
+fn docker_data() -> [Arg; 3] {
+    [
+        flag(
+            "no-copy",
+            "Start with empty volumes although Docker has some of this project",
+        ),
+        flag(
+            "no-docker-check",
+            "Go on although Docker cannot be asked, or uses the same directories",
+        ),
+        yes(),
+    ]
 }
 
 fn remove_orphans() -> Arg {

@@ -17,6 +17,7 @@ mod facts;
 mod health;
 mod images;
 mod isolation;
+mod lifecycle;
 mod logs;
 mod originals;
 mod ports;
@@ -25,6 +26,7 @@ mod record;
 mod replicate;
 mod rollout;
 mod routes;
+mod run;
 mod storage;
 mod summary;
 #[cfg(test)]
@@ -32,7 +34,7 @@ mod testing;
 mod up;
 mod versions;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sampan_client::{Client, HttpsTransport};
@@ -48,9 +50,11 @@ pub use self::error::CommandError;
 use self::error::Result;
 pub use self::exec::ExecOptions;
 pub use self::facts::convert_offline;
+pub use self::lifecycle::StartOptions;
 pub use self::logs::LogOptions;
 pub use self::ps::{ContainerRow, ContainerState};
 pub use self::record::Choices;
+pub use self::run::RunOptions;
 pub use self::up::UpOptions;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -73,6 +77,8 @@ pub struct Session {
     /// Also has the API client, which repeats requests while the link is down.
     operator: Operator,
     console: Arc<dyn Console>,
+    /// The name under which `run` has created objects.
+    one_off: OnceLock<String>,
 }
 
 impl Session {
@@ -85,11 +91,13 @@ impl Session {
             namespace: crate::convert::names::namespace(project_name),
             operator: operator.without_questions(),
             console,
+            one_off: OnceLock::new(),
         }
     }
 
-    /// Lets Pods start again that a failed or interrupted copy has stopped.
+    /// Lets Pods start again that a failed or interrupted copy has stopped, and ends the Pod of `run`.
     pub async fn abandon(&self) {
+        self.end_run().await;
         self.operator.abandon().await;
     }
 

@@ -116,6 +116,12 @@ pub fn project_name(options: &LoadOptions) -> Result<String, Diagnostics> {
     })
 }
 
+/// Splits a command as Compose does. Returns `None` if it has an unclosed quote or a shell operator.
+pub(crate) fn split_command(text: &str) -> Option<Vec<String>> {
+    let words = words::split(text)?;
+    words.cut_at.is_none().then_some(words.arguments)
+}
+
 /// Loads one file as the project `app` in `/srv/app`.
 #[cfg(test)]
 pub(crate) fn from_text(

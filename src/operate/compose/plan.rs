@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use sampan_kubelet::images::inspect::ImageCommand;
 use serde_json::Value;
 
 use crate::diagnostic::Diagnostic;
@@ -89,6 +90,7 @@ pub struct ImageFacts {
     pub healthcheck: Option<ImageHealthcheck>,
     /// The words of `SHELL`; empty for `/bin/sh -c`.
     pub shell: Vec<String>,
+    pub command: Option<ImageCommand>,
     pub volumes: Vec<String>,
     /// The TCP ports of `EXPOSE`.
     pub tcp_ports: Vec<u16>,
@@ -163,6 +165,8 @@ pub struct Plan {
     pub shared: Vec<Value>,
     /// The workloads, each after those that it depends on.
     pub workloads: Vec<Workload>,
+    /// The workload that `run` turns into a Pod, once the others are ready.
+    pub one_off: Option<Workload>,
     /// Where a login or allow-list for the routes of Traefik's labels may lie unread, as a phrase.
     pub unread_settings: Option<String>,
     /// The routes that were taken out of the plan, because the user has not confirmed them.
@@ -209,6 +213,7 @@ pub enum WorkloadKind {
 pub struct Container {
     pub service: String,
     pub name: String,
+    pub image_command: Option<ImageCommand>,
     pub image: String,
     /// How long its health check may fail after a start before Docker calls it unhealthy; `None` without a check.
     pub health_timeout: Option<Duration>,

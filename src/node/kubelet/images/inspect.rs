@@ -46,7 +46,7 @@ pub enum PullResponse {
     Failed { message: String, is_transient: bool },
 }
 
-/// An image's ID and configuration. The environment and command are left out, since they may hold secrets.
+/// An image's ID and configuration. The environment is left out, since it may hold secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ImageDetails {
@@ -58,6 +58,17 @@ pub struct ImageDetails {
     /// Such as `80/tcp`.
     pub exposed_ports: Vec<String>,
     pub healthcheck: Option<Healthcheck>,
+    /// It may hold secrets too, so only a node that has the image reports it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<ImageCommand>,
+}
+
+/// An image's `ENTRYPOINT` and `CMD`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageCommand {
+    pub entrypoint: Vec<String>,
+    pub cmd: Vec<String>,
 }
 
 /// An image's `HEALTHCHECK`. `None` stands for Docker's default.
@@ -82,6 +93,8 @@ pub struct ConfigBlob {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct StoredConfig {
+    entrypoint: Option<Vec<String>>,
+    cmd: Option<Vec<String>>,
     shell: Option<Vec<String>>,
     volumes: Option<BTreeMap<String, IgnoredAny>>,
     exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
@@ -101,6 +114,14 @@ struct StoredHealthcheck {
 }
 
 impl ConfigBlob {
+    pub(super) fn command(&self) -> Option<ImageCommand> {
+        let config = self.config.as_ref()?;
+        Some(ImageCommand {
+            entrypoint: config.entrypoint.clone().unwrap_or_default(),
+            cmd: config.cmd.clone().unwrap_or_default(),
+        })
+    }
+
     pub fn into_details(self, id: &str) -> ImageDetails {
         let config = self.config.unwrap_or_default();
         let duration =
@@ -108,6 +129,7 @@ impl ConfigBlob {
         ImageDetails {
             id: id.to_owned(),
             digest: None,
+            command: None,
             shell: config.shell.unwrap_or_default(),
             volumes: config.volumes.unwrap_or_default().into_keys().collect(),
             exposed_ports: config

@@ -167,7 +167,11 @@ impl Puller {
             .as_ref()
             .is_some_and(|local| self.is_import(local, image));
         let policy = match self.import_details(image).await {
-            Ok(Some(details)) => return Ok(ready(details, None)),
+            Ok(Some(mut details)) => {
+                let config = self.local_config(&details.id).await.ok();
+                details.command = config.and_then(|config| config.command());
+                return Ok(ready(details, None));
+            }
             Ok(None) => policy,
             // The server that holds the import may be down.
             Err(_) if is_local_import => PullPolicy::Never,
@@ -179,17 +183,21 @@ impl Puller {
             (PullPolicy::Never | PullPolicy::Missing, Some(id)) => (id, None),
             (_, cached) => self.pull_or_keep(image, cached).await?,
         };
-        let blob = self
-            .containerd
-            .read_blob(&id, MAX_MESSAGE_BYTES)
-            .await
-            .map_err(PullError::Unreadable)?;
-        let config: ConfigBlob = serde_json::from_slice(&blob).map_err(|_| PullError::Malformed)?;
-        let mut details = config.into_details(&id);
+        let config = self.local_config(&id).await?;
+        let mut details = ImageDetails {
+            command: config.command(),
+            ..config.into_details(&id)
+        };
         if !is_local_import {
             details.digest = self.repository_digest(image, &id).await?;
         }
         Ok(ready(details, warning))
+    }
+
+    async fn local_config(&self, id: &str) -> Result<ConfigBlob, PullError> {
+        let blob = self.containerd.read_blob(id, MAX_MESSAGE_BYTES).await;
+        let blob = blob.map_err(PullError::Unreadable)?;
+        serde_json::from_slice(&blob).map_err(|_| PullError::Malformed)
     }
 
     /// An image may have several. The choice is stable, since a change replaces Pods.

@@ -22,6 +22,8 @@ pub(super) enum Change {
     Update,
     /// It cannot be updated in place.
     Replace,
+    /// Only the workload's replicas are set, so that it runs as it did before `stop`.
+    Start,
 }
 
 impl Change {
@@ -30,6 +32,7 @@ impl Change {
             Self::Create => "create",
             Self::Update => "update",
             Self::Replace => "replace",
+            Self::Start => "start",
         }
     }
 }
@@ -94,7 +97,11 @@ impl Session {
 
     async fn try_update(&self, object: &Value, present: &Value) -> Result<Option<Change>, Error> {
         match self.dry_run(Write::Apply, object).await {
-            Ok(_) if present.is_deleting() || present.holds("Failed").is_some() => {
+            Ok(_)
+                if present.is_deleting()
+                    || present.holds("Failed").is_some()
+                    || present["spec"]["suspend"] == true =>
+            {
                 Ok(Some(Change::Replace))
             }
             Ok(applied) => Ok(differs(&applied, present).then_some(Change::Update)),
@@ -135,7 +142,9 @@ impl Session {
         {
             self.remove(&[&present], None).await?;
         }
-        if change.is_some() {
+        if change == Some(Change::Start) {
+            self.scale(object, object.int("spec.replicas")).await?;
+        } else if change.is_some() {
             self.write(Write::Apply, object).await?;
         }
         Ok(())

@@ -61,6 +61,10 @@ impl Session {
 
         let live = self.live_objects().await?;
         let removed = removed_objects(&live, project, options)?;
+        if options.services.is_empty() {
+            let one_offs = self.one_off_objects(None).await?;
+            self.remove(&Vec::from_iter(&one_offs), None).await?;
+        }
         let (mut workloads, others): (Vec<&Value>, Vec<&Value>) =
             removed.iter().partition(|object| is_workload(object));
         while !workloads.is_empty() {
@@ -162,7 +166,11 @@ impl Session {
     }
 
     /// Returns the Pods of a workload, and deletes them if they get a grace period of their own.
-    async fn stop_pods(&self, workload: &Value, grace_seconds: Option<u32>) -> Result<Vec<Value>> {
+    pub(super) async fn stop_pods(
+        &self,
+        workload: &Value,
+        grace_seconds: Option<u32>,
+    ) -> Result<Vec<Value>> {
         let mut pods = self.pods().await?;
         pods.retain(|pod| is_workload(workload) && workload_of(pod) == workload_of(workload));
         if let Some(seconds) = grace_seconds {
@@ -178,7 +186,11 @@ impl Session {
         Ok(pods)
     }
 
-    async fn wait_until_gone(&self, object: &Value, grace_seconds: Option<u32>) -> Result<()> {
+    pub(super) async fn wait_until_gone(
+        &self,
+        object: &Value,
+        grace_seconds: Option<u32>,
+    ) -> Result<()> {
         let own_grace = pod_spec(object)
             .int("terminationGracePeriodSeconds")
             .unsigned_abs();
@@ -267,7 +279,10 @@ fn removed_objects<'a>(
 }
 
 /// The workloads on which none of the others depends; never empty.
-fn next_to_stop<'a>(workloads: &[&'a Value], project: Option<&Project>) -> Vec<&'a Value> {
+pub(super) fn next_to_stop<'a>(
+    workloads: &[&'a Value],
+    project: Option<&Project>,
+) -> Vec<&'a Value> {
     let mut needed = BTreeSet::new();
     for (name, service) in project.iter().flat_map(|project| &project.services) {
         if workloads

@@ -118,6 +118,14 @@ pub enum CommandError {
     SharedPod { service: String, host: String },
     #[error("service {0} is not running")]
     NotRunning(String),
+    #[error("these services do not exist in the cluster; run `sampan compose up`")]
+    NotCreated,
+    #[error("service {0} shares the network of another; use `sampan compose exec`")]
+    SharedNetwork(String),
+    #[error("the command's container {0}")]
+    OneOff(String),
+    #[error("cannot run kubectl")]
+    Kubectl(#[source] io::Error),
     #[error("the service has no running replica {0}")]
     NoSuchReplica(u32),
     #[error("cannot read the log of {service}: {cause}")]

@@ -264,6 +264,7 @@ pub(super) fn image_facts(image: ImageDetails) -> ImageFacts {
         digest: image.digest,
         superseded: None,
         shell: image.shell,
+        command: image.command,
         volumes: image.volumes,
         healthcheck: image.healthcheck.map(|check| ImageHealthcheck {
             test: check.test,

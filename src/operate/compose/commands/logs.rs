@@ -118,6 +118,21 @@ impl Session {
         result
     }
 
+    /// Prints the log of a Pod's first container from its start to its end, without prefixes.
+    pub(super) async fn follow_pod(&self, pod: &serde_json::Value) -> Result<()> {
+        let options = LogOptions {
+            follow: true,
+            ..LogOptions::default()
+        };
+        match ps::rows(std::slice::from_ref(pod), &[], None, &[]).first() {
+            Some(row) => {
+                self.print_log(row, &mut LogCursor::default(), &options)
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
     async fn follow_logs(
         &self,
         first: &[ContainerRow],

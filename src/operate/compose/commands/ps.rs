@@ -5,12 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use sampan_diagnose::json::Json as _;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Session;
-use super::api::{container_status, has_finished, workload_of};
+use super::api::{container_status, has_finished, pod_spec, workload_of};
 use super::changes::known_services;
 use super::error::{CommandError, Result};
+use super::lifecycle::is_stopped;
 use super::summary::external_addresses;
 use crate::convert::names;
 use crate::model::Project;
@@ -19,7 +20,7 @@ use crate::model::Project;
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerRow {
-    /// The name of its Pod.
+    /// The name of its Pod, or of its workload after `stop`.
     pub name: String,
     pub service: String,
     pub image: String,
@@ -68,12 +69,15 @@ impl Session {
                 self.project_name
             ));
         }
-        let rows = rows(
-            &self.pods().await?,
-            &self.list("Service").await?,
-            project,
-            services,
-        );
+        let mut pods = self.pods().await?;
+        for workload in self.workloads().await? {
+            let has_pod = pods.iter().any(|pod| workload_of(pod) == workload.name());
+            if is_stopped(&workload) && !has_pod {
+                let metadata = &workload["metadata"];
+                pods.push(json!({"metadata": metadata, "spec": pod_spec(&workload), "status": {"phase": "Succeeded"}}));
+            }
+        }
+        let rows = rows(&pods, &self.list("Service").await?, project, services);
         let known = project.map(known_services).unwrap_or_default();
         for service in services {
             let name = names::label(service);

@@ -100,6 +100,7 @@ impl Session {
         for dependency in plan
             .workloads
             .iter()
+            .chain(&plan.one_off)
             .flat_map(|workload| &workload.depends_on)
         {
             if dependency.condition == Condition::ServiceCompletedSuccessfully {
@@ -205,7 +206,11 @@ impl Session {
         self.explain(workload.object.text("kind"), workload.object.name())
             .await;
 
-        let dependencies = plan.workloads.iter().flat_map(|other| &other.depends_on);
+        let dependencies = plan
+            .workloads
+            .iter()
+            .chain(&plan.one_off)
+            .flat_map(|other| &other.depends_on);
         let needs =
             Vec::from_iter(dependencies.filter(|dependency| dependency.workload == workload.name));
         if !needs.is_empty() && needs.iter().all(|dependency| !dependency.required) {

@@ -13,9 +13,9 @@ use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
-use super::{Choices, PullPolicy, Session, originals, record, refuse};
+use super::{Choices, PullPolicy, Session, originals, record, refuse, run};
 use crate::model::{Project, StringMap};
-use crate::plan::{ClaimSource, Facts, Plan};
+use crate::plan::{ClaimSource, Facts, Plan, Workload};
 
 /// The kinds that Pods and routes need until they are replaced.
 const PRUNED_LAST: [&str; 4] = ["Secret", "NetworkPolicy", "Middleware", "MiddlewareTCP"];
@@ -35,6 +35,8 @@ pub struct UpOptions {
     pub may_ask: bool,
     /// Bytes by claim, or with an empty name for all.
     pub sizes: Vec<(String, u64)>,
+    /// The service that `run` has added to the project. It gets its claims and dependencies, but does not start.
+    pub one_off: Option<String>,
     pub no_copy: bool,
     pub no_docker_check: bool,
     pub copy_again: bool,
@@ -55,6 +57,15 @@ struct Steps<'a> {
 impl Session {
     /// Returns the lines of the summary.
     pub async fn up(&self, project: &Project, options: &UpOptions) -> Result<Vec<String>> {
+        Ok(self.bring_up(project, options).await?.0)
+    }
+
+    /// Returns the lines of the summary, and the workload of [`UpOptions::one_off`].
+    pub(super) async fn bring_up(
+        &self,
+        project: &Project,
+        options: &UpOptions,
+    ) -> Result<(Vec<String>, Option<Workload>)> {
         if project.selected.is_empty() {
             return Err(CommandError::NothingSelected);
         }
@@ -72,6 +83,7 @@ impl Session {
         }
         let unused = originals::unused_claims(&plan, &survey.claims);
         changes::narrow(&mut plan, project);
+        run::set_apart(&mut plan, options.one_off.as_deref());
         refuse(&self.outdated_data(&plan, &survey, &unused, options).await?)?;
         for path in originals::created_directories(&plan, &facts, &survey) {
             self.warn(&format!(
@@ -88,7 +100,7 @@ impl Session {
             .await;
         let steps = self.check(project, &plan, &survey, &live, options).await?;
         if options.dry_run {
-            return Ok(steps.describe());
+            return Ok((steps.describe(), None));
         }
         self.confirm_copies(&steps.copies, &survey).await?;
 
@@ -115,7 +127,7 @@ impl Session {
         self.close_joined_networks(&plan).await?;
         self.roll_out(&plan, &steps.changes, options).await?;
         self.remove(&last, None).await?;
-        self.summary(&plan, &survey).await
+        Ok((self.summary(&plan, &survey).await?, plan.one_off))
     }
 
     /// The plan for all enabled services.

@@ -60,6 +60,9 @@ pub(super) fn build(service: NamedService, draft: &mut Draft) -> (Value, Contain
         service: service.name.to_owned(),
         name,
         image: service.image.clone().unwrap_or_default(),
+        image_command: service
+            .image_facts()
+            .and_then(|image| image.command.clone()),
         health_timeout: check.as_ref().map(HealthCheck::deadline),
     };
     (container, summary)

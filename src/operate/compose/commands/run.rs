@@ -1,0 +1,333 @@
+//! `sampan compose run`: a copy of a service, as a Pod that lasts for one command.
+//!
+//! A client can attach only to a running container, and misses what that has written before. So a shell holds the
+//! command back until kubectl has attached. Without a shell, the output comes from the log.
+
+use std::io;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use sampan_client::{DeleteOptions, ListParams};
+use sampan_diagnose::json::Json as _;
+use serde_json::{Value, json};
+
+use super::api::{Write, container_status, pod_spec};
+use super::error::{CommandError, Result};
+use super::{ExecOptions, POLL_INTERVAL, Session, UpOptions};
+use crate::convert::names;
+use crate::model::{Healthcheck, Project};
+use crate::plan::{ClaimSource, Plan, Workload};
+
+/// The label of the Pod and Secrets of a `run`. Its value is the name of the copied service.
+const ONE_OFF_LABEL: &str = "compose.sampan.io/one-off";
+/// Waits for an empty line, which [`attach`] sends ahead of the user's input.
+const AWAIT_LINE: &str = r#"read -r _ || exit 125; exec "$@""#;
+/// Waits for the size of the terminal, which kubectl sends once it has attached.
+const AWAIT_TERMINAL: &str =
+    r#"trap : WINCH; { sleep 10 & wait; kill $!; wait; } 2>/dev/null; exec "$@""#;
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The arguments of `run`.
+#[derive(Clone, Debug, Default)]
+pub struct RunOptions {
+    /// An empty command stands for the service's own.
+    pub exec: ExecOptions,
+    pub entrypoint: Option<String>,
+    /// How the dependencies are brought up.
+    pub up: UpOptions,
+}
+
+impl Session {
+    /// Returns the command's exit code. `kubectl` has the flags that lead it to the cluster.
+    pub async fn run(
+        &self,
+        project: &Project,
+        options: &RunOptions,
+        mut kubectl: Command,
+    ) -> Result<i32> {
+        let name = format!("{}-run-{:08x}", options.exec.service, rand::random::<u32>());
+        let project = with_copy(project, &name, options)?;
+        let variables = project.services[&name].environment.keys();
+        // Some shells drop the variables whose names they cannot use.
+        let is_shell_safe = variables
+            .flat_map(|name| name.chars())
+            .all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+        let up = UpOptions {
+            one_off: Some(name),
+            ..options.up.clone()
+        };
+        let workload = self
+            .bring_up(&project, &up)
+            .await?
+            .1
+            .ok_or(CommandError::NothingSelected)?;
+
+        let name = self.one_off.get_or_init(|| workload.name.clone());
+        for object in workload
+            .supporting
+            .iter()
+            .filter(|object| object["kind"] == "Secret")
+        {
+            let mut secret = object.clone();
+            secret["metadata"]["labels"] = json!({ONE_OFF_LABEL: name});
+            self.write(Write::Create, &secret).await?;
+        }
+
+        let mut has_terminal = options.exec.has_terminal;
+        let mut held = None;
+        if let Some(pod) = held_pod(&workload, has_terminal).filter(|_| is_shell_safe) {
+            held = self.launch(&pod).await?.is_none().then_some(pod);
+        }
+        let is_held = held.is_some();
+        let pod = held.unwrap_or_else(|| pod(&workload, &format!("{name}-plain")));
+        if !is_held {
+            if let Some(failure) = self.launch(&pod).await? {
+                return Err(CommandError::OneOff(format!("cannot start: {failure}")));
+            }
+            self.warn("without a shell, the command has no terminal, and its output is the lines of its log, with standard error");
+            has_terminal = false;
+        }
+
+        kubectl.args(["attach", "--quiet", "-i", "-n", &self.namespace, pod.name()]);
+        if is_held {
+            let attached =
+                tokio::task::spawn_blocking(move || attach(kubectl, has_terminal)).await?;
+            if !attached.map_err(CommandError::Kubectl)?.success() {
+                return Err(CommandError::OneOff(
+                    "lost its connection, and is stopped".to_owned(),
+                ));
+            }
+        } else {
+            // It carries only the input, and ends with the container.
+            let input = kubectl.stdout(Stdio::null()).stderr(Stdio::null());
+            input.spawn().map(drop).map_err(CommandError::Kubectl)?;
+            self.follow_pod(&pod).await?;
+        }
+        let code = self.exit_code(&pod).await?;
+        self.end_run().await;
+        Ok(code)
+    }
+
+    /// Creates a Pod, and waits until its container has started. Returns the runtime's error if it cannot.
+    async fn launch(&self, pod: &Value) -> Result<Option<String>> {
+        self.write(Write::Create, pod).await?;
+        let began = Instant::now();
+        while began.elapsed() < START_TIMEOUT {
+            let state = self.state(pod).await?;
+            for (key, reason) in [
+                ("terminated", "StartError"),
+                ("waiting", "RunContainerError"),
+                ("waiting", "CreateContainerError"),
+            ] {
+                if state[key]["reason"] == reason {
+                    return Ok(Some(state[key].text("message").to_owned()));
+                }
+            }
+            if state.has("running") || state.has("terminated") {
+                return Ok(None);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.explain("pod", pod.name()).await;
+        Err(CommandError::OneOff("does not start".to_owned()))
+    }
+
+    async fn exit_code(&self, pod: &Value) -> Result<i32> {
+        loop {
+            if let Some(code) = self.state(pod).await?.at("terminated.exitCode").as_i64() {
+                return Ok(i32::try_from(code).unwrap_or(1));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The state of the Pod's one container.
+    async fn state(&self, pod: &Value) -> Result<Value> {
+        let live = self.get("Pod", pod.name()).await?;
+        let live = live.ok_or_else(|| CommandError::OneOff("was removed".to_owned()))?;
+        let state = &container_status(&live, pod["spec"]["containers"][0].text("name"))["state"];
+        if live.text("status.phase") == "Failed" && !state.has("terminated") {
+            return Err(CommandError::OneOff(format!(
+                "has failed: {}",
+                live.text("status.message")
+            )));
+        }
+        Ok(state.clone())
+    }
+
+    /// The Pods and Secrets of one `run`, or of all.
+    pub(super) async fn one_off_objects(&self, name: Option<&str>) -> Result<Vec<Value>> {
+        let selector = name.map_or(ONE_OFF_LABEL.to_owned(), |name| {
+            format!("{ONE_OFF_LABEL}={name}")
+        });
+        let params = ListParams::labels(selector);
+        let mut objects = self.list_in("Pod", Some(&self.namespace), &params).await?;
+        objects.extend(
+            self.list_in("Secret", Some(&self.namespace), &params)
+                .await?,
+        );
+        Ok(objects)
+    }
+
+    /// Deletes what this session's `run` has created. A failure must not hide the command's own result.
+    pub(super) async fn end_run(&self) {
+        let Some(name) = self.one_off.get() else {
+            return;
+        };
+        let deletion = async {
+            for object in self.one_off_objects(Some(name)).await? {
+                self.delete(&object, DeleteOptions::default()).await?;
+            }
+            Ok::<(), CommandError>(())
+        };
+        if let Err(error) = deletion.await {
+            self.warn(&format!(
+                "Pod {name} may be left, until `sampan compose down`: {error}"
+            ));
+        }
+    }
+}
+
+/// Returns the project with a copy of the service, which is selected in its place and has no name, port or route.
+fn with_copy(project: &Project, name: &str, options: &RunOptions) -> Result<Project> {
+    let ExecOptions {
+        service,
+        command,
+        environment,
+        directory,
+        user,
+        ..
+    } = &options.exec;
+    let copy = project.services.get(service).cloned();
+    let mut copy = copy.ok_or_else(|| CommandError::NoSuchService(service.clone()))?;
+    if copy
+        .network_mode
+        .as_ref()
+        .is_some_and(|mode| mode.contains(':'))
+    {
+        return Err(CommandError::SharedNetwork(service.clone()));
+    }
+    copy.container_name = None;
+    copy.labels.clear();
+    copy.ports.clear();
+    copy.healthcheck = Some(Healthcheck {
+        disable: true,
+        ..Healthcheck::default()
+    });
+    copy.restart = Some("no".to_owned());
+    copy.deploy.restart_policy = None;
+    copy.scale = Some(1);
+
+    if let Some(text) = &options.entrypoint {
+        let words = crate::load::split_command(text);
+        copy.entrypoint = Some(
+            words.ok_or_else(|| CommandError::OneOff("has an invalid --entrypoint".to_owned()))?,
+        );
+        copy.command = None;
+    }
+    if !command.is_empty() {
+        copy.command = Some(command.clone());
+    }
+    for (variable, value) in environment.iter().filter_map(|text| text.split_once('=')) {
+        copy.environment
+            .insert(variable.to_owned(), Some(value.to_owned()));
+    }
+    copy.user = user.clone().or(copy.user);
+    copy.working_dir = directory.clone().or(copy.working_dir);
+
+    let mut project = project.clone();
+    project.services.insert(name.to_owned(), copy);
+    project.selected.remove(service);
+    project.selected.insert(name.to_owned());
+    // It tells which words had a variable, and so go into a Secret.
+    if let Some(origins) = project.origin.children.get_mut("services") {
+        let origin = origins.children.get(service).cloned();
+        origins
+            .children
+            .insert(name.to_owned(), origin.unwrap_or_default());
+    }
+    Ok(project)
+}
+
+/// Moves the copy's workload to [`Plan::one_off`]. As under Docker, its anonymous volumes are new, and go with it.
+pub(super) fn set_apart(plan: &mut Plan, copy: Option<&str>) {
+    let Some(copy) = copy else { return };
+    let name = names::label(copy);
+    plan.one_off = plan
+        .workloads
+        .extract_if(.., |workload| workload.name == name)
+        .last();
+    let anonymous = plan.claims.extract_if(
+        ..,
+        |claim| matches!(&claim.source, ClaimSource::Anonymous { service, .. } if service == copy),
+    );
+    let anonymous = Vec::from_iter(anonymous.map(|claim| claim.name));
+
+    let volumes = plan
+        .one_off
+        .as_mut()
+        .and_then(|workload| workload.object.pointer_mut("/spec/template/spec/volumes"));
+    for volume in volumes.and_then(Value::as_array_mut).into_iter().flatten() {
+        if anonymous
+            .iter()
+            .any(|claim| volume.text("persistentVolumeClaim.claimName") == claim)
+        {
+            *volume = json!({"name": volume["name"], "emptyDir": {}});
+        }
+    }
+}
+
+/// The Pod of a workload, whose input ends with that of its first client.
+fn pod(workload: &Workload, name: &str) -> Value {
+    let metadata = workload.object.at("spec.template.metadata");
+    let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod_spec(&workload.object)});
+    pod["metadata"]["name"] = name.into();
+    pod["metadata"]["labels"][ONE_OFF_LABEL] = json!(workload.name);
+    let container = &mut pod["spec"]["containers"][0];
+    container["stdin"] = true.into();
+    container["stdinOnce"] = true.into();
+    container["tty"] = false.into();
+    pod
+}
+
+/// The Pod whose command waits for its client. `None` if the image's own command is needed, but unknown.
+fn held_pod(workload: &Workload, has_terminal: bool) -> Option<Value> {
+    let mut pod = pod(workload, &workload.name);
+    let container = &mut pod["spec"]["containers"][0];
+    let script = if has_terminal {
+        AWAIT_TERMINAL
+    } else {
+        AWAIT_LINE
+    };
+    let mut command = Vec::from(["/bin/sh", "-c", script, "sh"].map(Value::from));
+    command.extend_from_slice(container.list("command"));
+    if !container.has("command") {
+        let image = workload.containers.first()?.image_command.as_ref()?;
+        let cmd = image.cmd.iter().filter(|_| !container.has("args"));
+        // The kubelet expands `$(NAME)`, and turns `$$` into `$`.
+        command.extend(
+            image
+                .entrypoint
+                .iter()
+                .chain(cmd)
+                .map(|word| Value::from(word.replace('$', "$$"))),
+        );
+    }
+    container["command"] = command.into();
+    container["tty"] = has_terminal.into();
+    Some(pod)
+}
+
+/// Runs `kubectl attach` on this process's streams, until the container closes its own.
+fn attach(mut kubectl: Command, has_terminal: bool) -> io::Result<ExitStatus> {
+    if has_terminal {
+        return kubectl.arg("-t").status();
+    }
+    let mut child = kubectl.stdin(Stdio::piped()).spawn()?;
+    if let Some(mut pipe) = child.stdin.take() {
+        let mut input = io::Read::chain(&b"\n"[..], io::stdin());
+        // It is not joined: the command may end without reading its input.
+        std::thread::spawn(move || io::copy(&mut input, &mut pipe));
+    }
+    child.wait()
+}

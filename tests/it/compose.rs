@@ -1,5 +1,6 @@
 //! `sampan compose` on a real node, from the move out of Docker to `down -v`. Replication is in `tests/vm/replicated`.
 
+mod commands;
 mod docker;
 mod project;
 
@@ -92,7 +93,7 @@ fn the_first_up_copies_dockers_volume(project: &Project) {
     );
     assert_has(&project.failure("compose up"), &["shop_uploads", "--yes"]);
 
-    let report = project.sampan("compose up -d --yes --host web:8080=shop.test");
+    let report = project.sampan("compose up -d --yes --confirm-routes --host web:8080=shop.test");
     assert_has(&report, &["https://shop.test", "login@file"]);
     assert_eq!(
         project.exec("web", "cat /uploads/photo; echo edited >/uploads/photo"),

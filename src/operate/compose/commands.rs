@@ -5,6 +5,7 @@
 
 mod addresses;
 mod api;
+mod attach;
 mod changes;
 mod copy_back;
 mod docker;

@@ -124,7 +124,7 @@ pub enum CommandError {
     SharedNetwork(String),
     #[error("the command's container {0}")]
     OneOff(String),
-    #[error("cannot run kubectl")]
+    #[error("the command was stopped, and its output may be incomplete")]
     Kubectl(#[source] io::Error),
     #[error("the service has no running replica {0}")]
     NoSuchReplica(u32),

@@ -1,10 +1,8 @@
 //! `sampan compose run`: a copy of a service, as a Pod that lasts for one command.
 //!
-//! A client can attach only to a running container, and misses what that has written before. So a shell holds the
-//! command back until kubectl has attached. Without a shell, the output comes from the log.
+//! A shell in the image holds the command back until kubectl has attached. Without one, the output comes from the log.
 
-use std::io;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use sampan_client::{DeleteOptions, ListParams};
@@ -12,6 +10,7 @@ use sampan_diagnose::json::Json as _;
 use serde_json::{Value, json};
 
 use super::api::{Write, container_status, pod_spec};
+use super::attach::{self, attach};
 use super::error::{CommandError, Result};
 use super::{ExecOptions, POLL_INTERVAL, Session, UpOptions};
 use crate::convert::names;
@@ -20,11 +19,6 @@ use crate::plan::{ClaimSource, Plan, Workload};
 
 /// The label of the Pod and Secrets of a `run`. Its value is the name of the copied service.
 const ONE_OFF_LABEL: &str = "compose.sampan.io/one-off";
-/// Waits for an empty line, which [`attach`] sends ahead of the user's input.
-const AWAIT_LINE: &str = r#"read -r _ || exit 125; exec "$@""#;
-/// Waits for the size of the terminal, which kubectl sends once it has attached.
-const AWAIT_TERMINAL: &str =
-    r#"trap : WINCH; { sleep 10 & wait; kill $!; wait; } 2>/dev/null; exec "$@""#;
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The arguments of `run`.
@@ -89,21 +83,26 @@ impl Session {
         }
 
         kubectl.args(["attach", "--quiet", "-i", "-n", &self.namespace, pod.name()]);
+        let mut code = None;
         if is_held {
-            let attached =
-                tokio::task::spawn_blocking(move || attach(kubectl, has_terminal)).await?;
-            if !attached.map_err(CommandError::Kubectl)?.success() {
-                return Err(CommandError::OneOff(
-                    "lost its connection, and is stopped".to_owned(),
-                ));
-            }
+            let marker = pod["spec"]["containers"][0]["command"][3]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned();
+            let attached = move || attach(kubectl, has_terminal, &marker);
+            code = tokio::task::spawn_blocking(attached)
+                .await?
+                .map_err(CommandError::Kubectl)?;
         } else {
             // It carries only the input, and ends with the container.
             let input = kubectl.stdout(Stdio::null()).stderr(Stdio::null());
             input.spawn().map(drop).map_err(CommandError::Kubectl)?;
             self.follow_pod(&pod).await?;
         }
-        let code = self.exit_code(&pod).await?;
+        let code = match code {
+            Some(code) => code,
+            None => self.exit_code(&pod).await?,
+        };
         self.end_run().await;
         Ok(code)
     }
@@ -207,6 +206,11 @@ fn with_copy(project: &Project, name: &str, options: &RunOptions) -> Result<Proj
     {
         return Err(CommandError::SharedNetwork(service.clone()));
     }
+    if copy.image.is_none() {
+        // The image that Docker built is named after the service itself.
+        copy.image = Some(format!("{}-{service}", project.name).to_lowercase());
+        copy.pull_policy = Some("build".to_owned());
+    }
     copy.container_name = None;
     copy.labels.clear();
     copy.ports.clear();
@@ -294,13 +298,7 @@ fn pod(workload: &Workload, name: &str) -> Value {
 fn held_pod(workload: &Workload, has_terminal: bool) -> Option<Value> {
     let mut pod = pod(workload, &workload.name);
     let container = &mut pod["spec"]["containers"][0];
-    let script = if has_terminal {
-        AWAIT_TERMINAL
-    } else {
-        AWAIT_LINE
-    };
-    let mut command = Vec::from(["/bin/sh", "-c", script, "sh"].map(Value::from));
-    command.extend_from_slice(container.list("command"));
+    let mut command = container.list("command").to_vec();
     if !container.has("command") {
         let image = workload.containers.first()?.image_command.as_ref()?;
         let cmd = image.cmd.iter().filter(|_| !container.has("args"));
@@ -313,21 +311,13 @@ fn held_pod(workload: &Workload, has_terminal: bool) -> Option<Value> {
                 .map(|word| Value::from(word.replace('$', "$$"))),
         );
     }
-    container["command"] = command.into();
+    let program = command.first().or(container.list("args").first());
+    let shell = attach::shell(
+        has_terminal,
+        program.and_then(Value::as_str),
+        &workload.name,
+    );
+    container["command"] = shell.map(Value::from).into_iter().chain(command).collect();
     container["tty"] = has_terminal.into();
     Some(pod)
-}
-
-/// Runs `kubectl attach` on this process's streams, until the container closes its own.
-fn attach(mut kubectl: Command, has_terminal: bool) -> io::Result<ExitStatus> {
-    if has_terminal {
-        return kubectl.arg("-t").status();
-    }
-    let mut child = kubectl.stdin(Stdio::piped()).spawn()?;
-    if let Some(mut pipe) = child.stdin.take() {
-        let mut input = io::Read::chain(&b"\n"[..], io::stdin());
-        // It is not joined: the command may end without reading its input.
-        std::thread::spawn(move || io::copy(&mut input, &mut pipe));
-    }
-    child.wait()
 }

@@ -4,7 +4,6 @@
 //! else reads the manifest. It also lists the directories that have held a node, none of which is founded anew.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use sampan_config::{Role, Settings};
@@ -38,21 +37,20 @@ pub fn has_data(data_dir: &Path) -> Result<bool, disk::Error> {
     Ok(has_any(data_dir, &SIGNS_OF_DATA)? || has_any(data_dir, &SIGNS_OF_A_RUN)?)
 }
 
-/// `None` also for a user who may not read the manifest, and so runs no installed service.
+/// `None` also for a user other than root, who can neither run the service nor look into its directory.
 fn installed() -> Result<Option<DataLocation>, disk::Error> {
-    match DataLocation::read() {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied && !is_root() => Ok(None),
-        read => read,
+    if rustix::process::geteuid().is_root() {
+        DataLocation::read()
+    } else {
+        Ok(None)
     }
-}
-
-fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
 }
 
 impl DataLocation {
     fn has_held(&self, data_dir: &Path) -> bool {
-        self.held.iter().any(|held| files::is_same(held, data_dir))
+        self.held
+            .iter()
+            .any(|held| held == data_dir || files::is_same(held, data_dir))
     }
 
     /// The directory that the service last had data in. Releases up to 0.4.0 listed none.
@@ -181,28 +179,41 @@ impl Change {
 
     /// Records the new directory, and brings along what the installer has put into the previous one.
     pub fn apply(&self, data_dir: &Path, report: Report) -> Result<(), Error> {
-        if let Some((_, archive)) = PrivateRuntime::of(&self.previous).archive()
-            && !PrivateRuntime::of(data_dir).is_chosen()?
-        {
-            install::install_runtime(&archive, data_dir, report)?;
-        }
         let Some(mut manifest) = Manifest::read()? else {
             return Ok(());
         };
+        // The guard depends on the record, so that is written even if the copy fails.
+        let copied = self.copy_runtime(data_dir, report);
         manifest.set_data_dir(data_dir)?;
         manifest.write()?;
-        Ok(remove_unused(&self.previous, data_dir)?)
+        Ok(remove_unused(&self.previous, data_dir, copied?)?)
+    }
+
+    /// Gives a directory without a container runtime that of the release. Returns whether it did.
+    fn copy_runtime(&self, data_dir: &Path, report: Report) -> Result<bool, Error> {
+        let Some((_, archive)) = PrivateRuntime::of(&self.previous).archive() else {
+            return Ok(false);
+        };
+        if PrivateRuntime::of(data_dir).is_chosen()? {
+            return Ok(false);
+        }
+        install::install_runtime(&archive, data_dir, report)?;
+        Ok(true)
     }
 }
 
 /// Removes the installer's own files from a directory in which no node has ever started.
-fn remove_unused(previous: &Path, current: &Path) -> Result<(), disk::Error> {
+fn remove_unused(
+    previous: &Path,
+    current: &Path,
+    has_copied_runtime: bool,
+) -> Result<(), disk::Error> {
     if files::is_same(previous, current) || has_any(previous, &["lock"])? || has_data(previous)? {
         return Ok(());
     }
     disk::remove(&previous.join(aliases::MODE_MARKER))?;
     // What cannot be removed only takes space.
-    if PrivateRuntime::of(previous).archive().is_some() {
+    if has_copied_runtime {
         drop(fs::remove_dir_all(previous.join("agent/runtime")));
         for link in disk::list(&previous.join("agent/bin"))?.unwrap_or_default() {
             if !files::exists(&link)? {
@@ -277,11 +288,11 @@ mod tests {
         for name in ["k3s-mode", "agent/images/mine.tar", "lock"] {
             create(name);
         }
-        remove_unused(&base, Path::new("/elsewhere")).unwrap();
+        remove_unused(&base, Path::new("/elsewhere"), true).unwrap();
         assert!(base.join("k3s-mode").exists());
 
         fs::remove_file(base.join("lock")).unwrap();
-        remove_unused(&base, Path::new("/elsewhere")).unwrap();
+        remove_unused(&base, Path::new("/elsewhere"), true).unwrap();
         assert!(!base.join("k3s-mode").exists());
         assert!(base.join("agent/images/mine.tar").exists());
         fs::remove_dir_all(base).unwrap();

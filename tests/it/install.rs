@@ -1,5 +1,6 @@
 //! `install.sh` and `sampan uninstall`, on machines made of namespaces: own network, own /etc, /run, /usr/local, /var.
 
+mod data_dir;
 mod piped;
 mod playbook;
 
@@ -720,6 +721,7 @@ fn installs_an_agent() {
         std::fs::read_to_string(other.path().join("d/server/node-token"))
             .map_err(|error| error.to_string())
     });
+    let with_server = machine.picture();
     let data = format!("--data-dir={}", machine.data_dir);
     let url = "--server=https://10.97.0.1:6443";
     let told = fails(
@@ -792,6 +794,19 @@ fn installs_an_agent() {
     run(&mut machine.install(&[]));
     assert_eq!(id(), container, "the Pod goes on");
     machine.shell("rm /var/log/pod.yaml");
+
+    // A stop leaves only files: no process, mount, link or rule.
+    run(&mut machine.sampan(&["stop-all"]));
+    let mut left = difference(&with_server, &machine.picture());
+    let is_file = |line: &str| matches!(line.rsplit(' ').nth(1), Some("f" | "d" | "l" | "s"));
+    left.retain(|line| !is_file(line));
+    assert!(left.is_empty(), "left after a stop: {left:#?}");
+    let data_dir = &machine.data_dir;
+    machine.shell(&format!("mv {data_dir} /var/lib/aside"));
+    let told = fails(&mut machine.install(&[]));
+    assert!(told.contains("has held this machine's data"), "{told}");
+    machine.shell(&format!("mv /var/lib/aside {data_dir}"));
+
     run(&mut machine.sampan(&["uninstall", "--purge"]));
     drop(server);
     machine.shell("rm -rf /var/lib/.kube");

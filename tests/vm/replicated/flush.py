@@ -44,8 +44,22 @@ def a_drain_waits_for_a_slow_disk(database: Database) -> None:
     shell(f"kubectl uncordon {primary.name}")
 
 
-def a_shutdown_waits_for_a_slow_disk(database: Database) -> None:
+def a_deleted_node_still_writes_to_its_slow_disk(database: Database) -> None:
+    def remove(primary: Guest) -> None:
+        shell(f"kubectl drain {primary.name} && kubectl delete node {primary.name}")
+
+    primary = database.pair()[0]
+    move_unwritten_file(database, remove)
+    primary.monitor("block_set_io_throttle ssd 0 0 0 0 0 0")
+    primary.run("systemctl restart --no-block sampan")
+
+
+def a_shutdown_waits_for_a_slow_disk(database: Database, is_stopped: bool = False) -> None:
+    """With `is_stopped`, the owner has stopped Sampan before."""
+
     def shut_down(primary: Guest) -> None:
+        if is_stopped:
+            primary.run("systemctl stop sampan")
         primary.run("(sleep 1; systemctl poweroff) &")
         await_message(database, "as in a shutdown")
         # The eviction that would come after five minutes.

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from database import Database
 from faults import await_failover
-from flush import a_drain_waits_for_a_slow_disk, a_shutdown_waits_for_a_slow_disk, a_stuck_switchover_is_forced
+from flush import a_deleted_node_still_writes_to_its_slow_disk, a_drain_waits_for_a_slow_disk, a_shutdown_waits_for_a_slow_disk, a_stuck_switchover_is_forced
 from machines import HERE, IMAGE, REPOSITORY, Cluster, Guest, cached_image, say, shell, wait
 
 # The nodes install these themselves, from a repository on their own disk.
@@ -100,7 +100,26 @@ def slow_shutdown(database: Database, *_: Guest) -> None:
     a_shutdown_waits_for_a_slow_disk(database)
 
 
-STEPS = [shutdown_of_primary, shutdown_without_quorum, reboot_of_both, shutdown_of_standby, slow_drain, slow_shutdown, stuck_drain, upgrade]
+def slow_shutdown_without_sampan(database: Database, *_: Guest) -> None:
+    a_shutdown_waits_for_a_slow_disk(database, is_stopped=True)
+
+
+def slow_removal(database: Database, *_: Guest) -> None:
+    a_deleted_node_still_writes_to_its_slow_disk(database)
+
+
+STEPS = [
+    shutdown_of_primary,
+    shutdown_without_quorum,
+    reboot_of_both,
+    shutdown_of_standby,
+    slow_drain,
+    slow_shutdown,
+    stuck_drain,
+    upgrade,
+    slow_shutdown_without_sampan,
+    slow_removal,
+]
 
 
 def run(cluster: Cluster, names: list[str]) -> None:

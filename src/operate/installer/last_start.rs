@@ -66,6 +66,24 @@ impl LastStart {
             .map_err(|error| disk::Error::damaged(&path, error))
     }
 
+    /// Drops the text of files that are replaced on purpose, and so may be shorter. The data directory must be locked.
+    pub fn forget(data_dir: &Path, replaced: &[&Path]) -> Result<(), disk::Error> {
+        // An unusable record stops no start.
+        let mut last = Self::read(data_dir).unwrap_or_default();
+        if !replaced.iter().any(|path| last.has(path)) {
+            return Ok(());
+        }
+        for path in replaced {
+            last.0.remove(*path);
+        }
+        last.write(data_dir)
+    }
+
+    fn write(&self, data_dir: &Path) -> Result<(), disk::Error> {
+        let text = format!("{:#}\n", json!({"format": FORMAT, "files": self.0}));
+        disk::write(&data_dir.join(RECORD_FILE), disk::PRIVATE, text.as_bytes())
+    }
+
     pub fn has(&self, path: &Path) -> bool {
         self.0.contains_key(path)
     }
@@ -146,8 +164,7 @@ impl Configuration {
         if self.is_recorded {
             return Ok(());
         }
-        let text = format!("{:#}\n", json!({"format": FORMAT, "files": self.files.0}));
-        disk::write(&data_dir.join(RECORD_FILE), disk::PRIVATE, text.as_bytes())
+        self.files.write(data_dir)
     }
 }
 
@@ -221,6 +238,13 @@ mod tests {
         }
         assert!(start_with("a: 1\n").unwrap()[0].contains("closed.yaml"));
         assert!(start_with("\n").unwrap().is_empty());
+
+        // A restore brings back an empty file.
+        start_with("a: 1\n").unwrap();
+        LastStart::forget(&data_dir, &[Path::new("/other.yaml")]).unwrap();
+        assert!(start_with("").is_err());
+        LastStart::forget(&data_dir, &[file.as_path()]).unwrap();
+        assert!(start_with("").unwrap().is_empty());
 
         fs::write(data_dir.join(RECORD_FILE), "{").unwrap();
         assert!(start_with("a: 1\n").unwrap()[0].contains(RECORD_FILE));

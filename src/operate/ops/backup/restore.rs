@@ -11,6 +11,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use sampan_cluster::backup::{self, CONFIG, DATA, Manifest};
 use sampan_installer::arguments::{ARGUMENTS_COPY, ARGUMENTS_FILE};
+use sampan_installer::last_start::LastStart;
 use sampan_pki::PrivateKey;
 use sampan_pki::files::{check_regular_file, create_private_dir, write_atomic};
 use sampan_store::sqlite::Snapshot;
@@ -255,6 +256,8 @@ impl Restore {
             )
         };
         disk::sync_parent(&server_dir).with_context(incomplete)?;
+        let targets = Vec::from_iter(plan.files.iter().map(|(_, target)| target.as_path()));
+        LastStart::forget(&self.data_dir, &targets).with_context(incomplete)?;
         for (name, target) in plan.files {
             install_file(&staged.join(&name), &target).with_context(incomplete)?;
             restored

@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use sampan_client::ObjectKey;
+use sampan_volumes::position;
 
 use super::{Operator, POLL_INTERVAL};
 use crate::fetch::Directory;
+use crate::node::position::record;
 use crate::repository::blocking;
 use crate::repository::control::{Control, Reserve};
 use crate::{Volume, uses_any};
@@ -70,6 +72,12 @@ impl Operator {
         let mut copy = std::pin::pin!(blocking(move || {
             let directory = Directory::new(&volume.name, &target);
             let replaced = directory.copy_from(&source, &volume.node, &reserve, &control)?;
+            // Otherwise the new directory would look like an old one that was put back.
+            if target == volume.path
+                && let Some(last) = position::last_recorded(&target, None)
+            {
+                record(&target, None, &last);
+            }
             // This removes only an empty directory, which would be listed as unclaimed data.
             Ok(replaced.filter(|replaced| std::fs::remove_dir(replaced).is_err()))
         }));

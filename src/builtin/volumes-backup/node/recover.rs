@@ -109,6 +109,8 @@ impl TaskRun<'_> {
 
         let target = volume.clone();
         let download = blocking(move || {
+            // This may be an old copy under the mount point of the volume's disk.
+            sampan_util::fstab::check_volume(&target.path)?;
             let directory = Directory::new(&target.name, &target.path);
             directory.fetch(&restic, &snapshot, &Extent::default())?;
             Ok((directory, snapshot))

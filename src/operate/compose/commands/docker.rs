@@ -5,7 +5,7 @@ mod locate;
 #[cfg(test)]
 pub(super) mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -236,7 +236,7 @@ impl DockerState {
         }
     }
 
-    /// Reads the volumes and the containers' labels, which outlive a daemon that was stopped or uninstalled.
+    /// Reads the volumes and the containers, which outlive a daemon that was stopped or uninstalled.
     fn of_stopped_daemon(
         daemon: &Daemon,
         socket: &Path,
@@ -264,7 +264,12 @@ impl DockerState {
             }
             for directory in disk::list(&root.join("containers"))?.unwrap_or_default() {
                 let config = locate::json(&directory.join("config.v2.json"))?;
+                let mounts = BTreeMap::<String, MountPoint>::deserialize(config.at("MountPoints"));
                 state.containers.push(ContainerSummary {
+                    names: Some(vec![config.text("Name").to_owned()]),
+                    // The recorded state may be from before a power cut.
+                    state: "exited".to_owned(),
+                    mounts: mounts.ok().map(|mounts| mounts.into_values().collect()),
                     labels: StringMap::deserialize(config.at("Config.Labels")).ok(),
                     ..ContainerSummary::default()
                 });
@@ -278,7 +283,11 @@ impl DockerState {
         if state.images_error.is_none() && (daemon.is_configured || disk::exists(socket)?) {
             return Err(DockerError::Unreachable(daemon.host.clone()));
         }
-        Ok(state)
+        Ok(Self {
+            images_error: state.images_error,
+            errors: state.errors,
+            ..Self::new(state.containers, state.volumes)
+        })
     }
 
     /// Whether the daemon has a container or a named volume of the project.

@@ -89,6 +89,34 @@ fn a_docker_that_may_have_the_project_is_not_absent() {
 }
 
 #[test]
+fn a_stopped_docker_shows_the_anonymous_volumes_of_its_containers() {
+    let labels = json!({"com.docker.compose.project": "app", "com.docker.compose.service": "db"});
+    let mounts = json!({"/data": {"Source": "", "Destination": "/data", "Name": "a1", "RW": true}});
+    let config = json!({"Config": {"Labels": labels}, "MountPoints": mounts}).to_string();
+    let files = [
+        ("var/lib/docker/volumes/a1/_data/rows", ""),
+        (
+            "var/lib/docker/containers/1/config.v2.json",
+            config.as_str(),
+        ),
+    ];
+    with_files(&files, |root| {
+        let state = DockerState::read(root, &StringMap::new(), &planned(STACK).0);
+        let source = ClaimSource::Anonymous {
+            service: "db".to_owned(),
+            target: "/data".to_owned(),
+        };
+        let expected = DockerVolume {
+            name: "a1".to_owned(),
+            path: root.join("var/lib/docker/volumes/a1/_data"),
+            is_plain: true,
+        };
+        assert_eq!(state.user_of(&expected.path), None);
+        assert_eq!(state.volumes_for("app", &source), [expected]);
+    });
+}
+
+#[test]
 fn an_exported_image_is_imported_under_its_new_name_or_not_at_all() {
     let config = json!({"rootfs": {"diff_ids": ["sha256:1"]}}).to_string();
     let manifest = json!([{"Config": "config", "Layers": ["layer"], "RepoTags": null}]).to_string();

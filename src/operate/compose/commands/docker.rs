@@ -335,6 +335,15 @@ impl DockerState {
         Some(user.name())
     }
 
+    /// A container of another project, or of none, that has this volume, even if it is stopped.
+    pub(super) fn other_user_of(&self, project: &str, volume: &str) -> Option<&str> {
+        let user = self.containers.iter().find(|container| {
+            container.label("project") != project
+                && container.mounts().iter().any(|mount| mount.name == volume)
+        })?;
+        Some(user.name())
+    }
+
     /// The volumes that a claim may replace. Only their containers identify anonymous ones, and each has its own.
     pub(super) fn volumes_for(&self, project: &str, source: &ClaimSource) -> Vec<DockerVolume> {
         let find = |name: &str| self.volumes.iter().find(|volume| volume.name == name);

@@ -288,6 +288,9 @@ fn copies(
             refusals.push(format!("Docker has {what}, but only a plain local volume on the project's node can be copied; --no-copy starts empty"));
         } else {
             refusals.extend(in_use(&what, &source.path));
+            if let Some(user) = docker.other_user_of(project, &source.name) {
+                warnings.push(format!("the Docker container {user} also has {what}; after the copy, it and this project no longer see each other's changes"));
+            }
         }
         copies.push(VolumeCopy {
             claim: name.clone(),
@@ -369,6 +372,22 @@ mod tests {
             Ok((copies, _)) => copies.into_iter().map(|copy| copy.source.name).collect(),
             Err(_) => "refused".to_owned(),
         }
+    }
+
+    /// The warnings of a move, if Docker has a stopped container of the service `db` of `project`.
+    fn warnings(project: &str, mount: Value) -> String {
+        let labels =
+            json!({"com.docker.compose.project": project, "com.docker.compose.service": "db"});
+        let survey = survey(json!([{"State": "exited", "Labels": labels, "Mounts": [mount]}]));
+        let result = copies("app", &planned(STACK).1, &survey, &UpOptions::default());
+        result.unwrap().1.concat()
+    }
+
+    #[test]
+    fn a_volume_that_another_project_keeps_under_docker_is_named() {
+        let mount = json!({"Name": "app_data", "Destination": "/data"});
+        assert_eq!(warnings("app", mount.clone()), "");
+        assert!(warnings("photos", mount).contains("also has the volume app_data"));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use super::docker::{DockerError, DockerState, DockerVolume};
 use super::docker_images::with_built_images;
 use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
+use super::record::resolved;
 use super::storage::{FINGERPRINT, VolumeCopy, is_external, lacks_data, walk, writable_paths};
 use super::{Session, UpOptions, changes, refuse};
 use crate::model::Project;
@@ -240,6 +241,21 @@ fn wants_copy(claim: &Claim, survey: &Survey, options: &UpOptions) -> bool {
         && (survey.copies_again || lacks_data(survey, claim))
 }
 
+/// The path on the home node behind a workload's mount, if it is a bind mount. `claim` is the mount's.
+fn host_path<'a>(
+    workload: &'a Value,
+    mount: Option<&Value>,
+    claim: Option<&'a Claim>,
+) -> Option<&'a Path> {
+    if let Some(ClaimSource::Bind { path }) = claim.map(|claim| &claim.source) {
+        return Some(path.as_path());
+    }
+    let name = mount?.text("name");
+    let mut volumes = pod_spec(workload).list("volumes").iter();
+    let volume = volumes.find(|volume| volume.text("name") == name)?;
+    volume.at("hostPath.path").as_str().map(Path::new)
+}
+
 /// Returns the copies and the warnings.
 fn copies(
     project: &str,
@@ -336,6 +352,14 @@ fn copies(
                     warnings.push(format!(
                         "{text}, which is not copied because the file has no such volume"
                     ));
+                } else if survey.is_moving()
+                    && let Some(path) = host_path(&workload.object, mount, claim)
+                    && !resolved(&used.source).starts_with(resolved(path))
+                {
+                    warnings.push(format!(
+                        "{text}, but gets {} now; check the file and its variables",
+                        path.display()
+                    ));
                 }
             }
         }
@@ -388,6 +412,13 @@ mod tests {
         let mount = json!({"Name": "app_data", "Destination": "/data"});
         assert_eq!(warnings("app", mount.clone()), "");
         assert!(warnings("photos", mount).contains("also has the volume app_data"));
+    }
+
+    #[test]
+    fn a_bind_mount_whose_source_has_changed_is_named() {
+        let mount = |source: &str| json!({"Source": source, "Destination": "/files"});
+        assert_eq!(warnings("app", mount("/srv/app/files")), "");
+        assert!(warnings("app", mount("/mnt/files")).contains("but gets /srv/app/files now"));
     }
 
     #[test]

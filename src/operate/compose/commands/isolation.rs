@@ -13,7 +13,7 @@ use super::error::Result;
 use super::{Session, refuse};
 use crate::convert::networks::{self, INTERNAL_BY_ANNOTATION, LABEL_PREFIX};
 use crate::model::Project;
-use crate::plan::Plan;
+use crate::plan::{PROJECT_LABEL, Plan};
 
 /// Who made each network internal, by its label: a project's namespace, or `Docker`.
 type InternalNetworks = BTreeMap<String, String>;
@@ -90,12 +90,21 @@ impl Session {
 
     /// Returns the NetworkPolicies of all projects.
     async fn project_policies(&self) -> Result<Vec<Value>> {
+        let projects = self
+            .list_in("Namespace", None, &ListParams::labels(PROJECT_LABEL))
+            .await?;
         let mut policies = self
             .list_in("NetworkPolicy", None, &ListParams::default())
             .await?;
-        policies.retain(is_ours);
+        policies.retain(|policy| is_of_project(policy, &projects));
         Ok(policies)
     }
+}
+
+/// Whether a policy is one of a project. Its own labels do not prove that, since any namespace may write them.
+fn is_of_project(policy: &Value, projects: &[Value]) -> bool {
+    let is_its_namespace = |project: &Value| project.name() == policy.namespace();
+    is_ours(policy) && projects.iter().any(is_its_namespace)
 }
 
 /// Returns the labels of networks among these.
@@ -256,6 +265,19 @@ services:
 networks: {{vault: {{name: vault, {keys}}}}}"
         );
         planned(&yaml).1.objects().cloned().collect()
+    }
+
+    #[test]
+    fn a_policy_counts_only_in_the_namespace_of_a_project() {
+        let objects = deployed("edge", "internal: true");
+        let policy = objects
+            .iter()
+            .find(|policy| policy.name() == "network-vault")
+            .expect("the policy");
+        for (project, counts) in [("edge", true), ("wiki", false)] {
+            let projects = [json!({"metadata": {"name": project}})];
+            assert_eq!(is_of_project(policy, &projects), counts, "{project}");
+        }
     }
 
     #[test]

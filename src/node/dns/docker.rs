@@ -23,6 +23,8 @@ use crate::records::{Records, ServiceKind};
 pub const NAMES_ANNOTATION: &str = "docker.sampan.io/names";
 /// Only namespaces with this label share networks, as in the NetworkPolicies of those.
 const PROJECT_LABEL: &str = "compose.sampan.io/project";
+/// Every node holds the names of every Service, whoever wrote them. This is enough for 64 aliases on 7 networks.
+const MAX_NAMES: usize = 1024;
 
 /// A Pod of this node that is on Docker networks.
 #[derive(Debug, Clone)]
@@ -63,7 +65,10 @@ pub(crate) struct DockerNames {
 impl DockerNames {
     pub(crate) fn add(&mut self, key: &ObjectKey, service: &Service) {
         let list = annotation(&service.metadata, NAMES_ANNOTATION).unwrap_or_default();
-        for entry in list.split(',').map(str::trim) {
+        if list.split(',').nth(MAX_NAMES).is_some() {
+            tracing::warn!(service = %key, "ignoring Docker names beyond the first {MAX_NAMES}");
+        }
+        for entry in list.split(',').map(str::trim).take(MAX_NAMES) {
             let (network, name) = match entry.split_once('/') {
                 Some((network, name)) => (Some(network.to_owned()), name),
                 None => (None, entry),

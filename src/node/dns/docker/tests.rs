@@ -138,3 +138,15 @@ fn a_service_finds_its_own_pods_under_its_name() {
         assert_eq!(ask(&records, "wiki app wiki", "app"), expected);
     }
 }
+
+#[test]
+fn a_service_has_a_limited_number_of_names() {
+    let names = "app,".repeat(2 * MAX_NAMES);
+    let service = json!({"metadata": {"annotations": {NAMES_ANNOTATION: names}}});
+    let mut docker = DockerNames::default();
+    docker.add(
+        &ObjectKey::new("other", "app"),
+        &from_value(service).unwrap(),
+    );
+    assert_eq!(docker.holders("app").count(), MAX_NAMES);
+}

@@ -23,7 +23,7 @@ pub(super) fn install(house: &House) {
     std::fs::write(nas.join("compose.yaml"), include_str!("compose.yaml")).unwrap();
     house.machines[0].shell(&format!(
         "cd {}; export IMAGE={IMAGE} DOCKER_HOST=unix://$PWD/no-docker.sock
-        sampan compose up --yes --node={node} --host=web={HOST}",
+        sampan compose up --yes --no-docker-check --node={node} --host=web={HOST}",
         nas.display()
     ));
 }

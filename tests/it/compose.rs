@@ -2,14 +2,17 @@
 
 mod commands;
 mod docker;
+mod host;
+mod moving;
+mod oracle;
 mod project;
-
-use std::os::unix::fs::chown;
+mod round_trip;
 
 use serde_json::{Value, json};
 
 use crate::support::{eventually, output};
-use project::{PASSWORD, Project, WWW, curl, wait_for_response};
+use host::WWW;
+use project::{PASSWORD, Project, curl, wait_for_response};
 
 const OVERRIDE: &str = "compose.override.yaml";
 
@@ -20,7 +23,6 @@ fn a_project_runs_as_under_docker_and_keeps_its_data() {
 
     an_unsupported_key_is_refused_with_its_line(project);
     add_guest(project, "hello");
-    a_directory_that_docker_uses_is_refused(project);
     the_first_up_copies_dockers_volume(project);
 
     the_job_ran_once_after_the_images_health_check(project);
@@ -64,32 +66,15 @@ fn an_unsupported_key_is_refused_with_its_line(project: &Project) {
     project.server.get("/api/v1/namespaces/shop").unwrap_err();
 }
 
-fn a_directory_that_docker_uses_is_refused(project: &Project) {
-    project.write("data/old", "from docker");
-    let mount = json!({"Type": "bind", "Source": project.path("data"), "RW": true});
-    let containers = json!([{"Names": ["/shop-db-1"], "State": "running", "Mounts": [mount]}]);
-    docker::serve(
-        &project.path("docker.sock"),
-        containers,
-        json!({"Volumes": []}),
-    );
-
-    assert_has(
-        &project.failure("compose up --yes"),
-        &["shop-db-1", "shop/data"],
-    );
-    assert!(project.containers().is_empty());
-}
-
 fn the_first_up_copies_dockers_volume(project: &Project) {
-    project.write("docker/photo", "sunset");
-    chown(project.path("docker/photo"), Some(WWW), None).unwrap();
-    let volume =
-        json!({"Name": "shop_uploads", "Driver": "local", "Mountpoint": project.path("docker")});
-    docker::serve(
-        &project.path("docker.sock"),
-        json!([]),
-        json!({"Volumes": [volume]}),
+    project.write("data/old", "from docker");
+    let volume = project.run(
+        "",
+        "docker volume inspect -f {{.Mountpoint}} $(docker volume create shop_uploads)",
+    );
+    project.run(
+        "",
+        &format!("cd {volume}; printf sunset >photo; chown {WWW} photo"),
     );
     assert_has(&project.failure("compose up"), &["shop_uploads", "--yes"]);
 
@@ -99,7 +84,7 @@ fn the_first_up_copies_dockers_volume(project: &Project) {
         project.exec("web", "cat /uploads/photo; echo edited >/uploads/photo"),
         "sunset"
     );
-    assert_eq!(project.read("docker/photo"), "sunset");
+    assert_eq!(project.run("", &format!("cat {volume}/photo")), "sunset");
 }
 
 fn the_job_ran_once_after_the_images_health_check(project: &Project) {

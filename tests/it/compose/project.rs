@@ -1,67 +1,46 @@
-//! The project `shop` on a one-node cluster, beside a laptop that also serves a registry.
+//! The project `shop`, for the tests of one project under Sampan.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::chown;
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
+use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::wait_ready;
-use crate::support::netns::{self, Namespace};
-use crate::support::process::{ANY_DISK, Sampan};
+use super::host::{Host, write_image};
+use crate::support::netns::Namespace;
 use crate::support::registry::Registry;
-use crate::support::{Scratch, attempt, eventually, image, run, tools};
+use crate::support::{attempt, eventually, run};
 
 /// Kubernetes would expand both uses of `$`.
 pub(super) const PASSWORD: &str = "hunter$$2$(PATH)";
-/// The ID of the images' user and group `www`.
-pub(super) const WWW: u32 = 33;
 /// Passes from its third run on, so a dependent that does not wait finds no `/data/health`.
 const HEALTH_CHECK: &str =
     "echo >>/data/checks; [ $(wc -l </data/checks) -ge 3 ] && echo healthy 1<>/data/health";
 
 pub(super) struct Project {
-    pub(super) server: Sampan,
-    pub(super) node: Namespace,
-    pub(super) laptop: Namespace,
-    scratch: Scratch,
+    host: Host,
+}
+
+impl Deref for Project {
+    type Target = Host;
+
+    fn deref(&self) -> &Host {
+        &self.host
+    }
 }
 
 impl Project {
     pub(super) fn new() -> Self {
-        let scratch = Scratch::new("compose");
-        let [node, laptop] = netns::pair();
-        let directory = scratch.path().join("a");
-        let images = directory.join("d/agent/images");
-        let check = json!({"Test": ["CMD-SHELL", HEALTH_CHECK], "Interval": 2_000_000_000_u64, "Retries": 90});
-        write_image(&images, "app", &[]);
-        write_image(
-            &images,
-            "db",
-            &[("Healthcheck", check), ("Volumes", json!({"/state": {}}))],
-        );
+        let host = Host::start(|images| {
+            let check = json!({"Test": ["CMD-SHELL", HEALTH_CHECK], "Interval": 2_000_000_000_u64, "Retries": 90});
+            let settings = [("Healthcheck", check), ("Volumes", json!({"/state": {}}))];
+            write_image(images, "app", &[], |_| {});
+            write_image(images, "db", &settings, |_| {});
+        });
 
-        let mirrors = json!({"mirrors": {"registry.test": {"endpoint": [format!("http://{}:5000", laptop.address)]}}});
-        fs::write(directory.join("registries.yaml"), mirrors.to_string()).unwrap();
-        let options = [
-            ANY_DISK.to_owned(),
-            "--node-name=a".to_owned(),
-            "--etcd-snapshot-schedule-cron=0 0 29 2 *".to_owned(),
-            format!("--node-ip={}", node.address),
-            format!("--private-registry={}/registries.yaml", directory.display()),
-            format!("--write-kubeconfig={}/kubeconfig", directory.display()),
-        ];
-        let server = Sampan::start("server", &directory, Some(&node), &options);
-        wait_ready(&server, "a");
-
-        let project = Self {
-            server,
-            node,
-            laptop,
-            scratch,
-        };
+        let project = Self { host };
         let stick = project.path("stick");
         project.write("compose.yaml", include_str!("compose.yaml"));
         project.write(
@@ -76,8 +55,13 @@ impl Project {
     /// Serves an image that has this `$VERSION` under every name of `registry.test`.
     pub(super) fn publish(&self, version: &str) -> Registry {
         let environment = json!(["PATH=/bin", format!("VERSION={version}")]);
-        let archive = write_image(self.scratch.path(), version, &[("Env", environment)]);
-        Registry::start(&self.laptop, 5000, &archive, Vec::new())
+        let archive = write_image(
+            self.scratch.path(),
+            version,
+            &[("Env", environment)],
+            |_| {},
+        );
+        self.serve_image(&archive)
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -85,9 +69,7 @@ impl Project {
     }
 
     pub(super) fn write(&self, name: &str, text: &str) {
-        let path = self.path(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
+        self.write_file(&format!("shop/{name}"), text);
     }
 
     pub(super) fn read(&self, name: &str) -> String {
@@ -96,18 +78,7 @@ impl Project {
 
     /// `sampan ARGUMENTS` on the node, in the project's directory, with both output streams in one.
     pub(super) fn command(&self, arguments: &str) -> Command {
-        let line = format!("exec {} {arguments} 2>&1", env!("CARGO_BIN_EXE_sampan"));
-        let mut command = self.server.shell(&line);
-        command
-            .current_dir(self.path(""))
-            .env("HOME", self.scratch.path())
-            .env("KUBECONFIG", self.server.kubeconfig())
-            .env("SAMPAN_DATA_DIR", &self.server.data_dir)
-            .env(
-                "DOCKER_HOST",
-                format!("unix://{}", self.path("docker.sock").display()),
-            );
-        command
+        self.shell(&self.node, "shop", &format!("sampan {arguments}"))
     }
 
     pub(super) fn sampan(&self, arguments: &str) -> String {
@@ -118,9 +89,7 @@ impl Project {
 
     /// The output of a command that must fail.
     pub(super) fn failure(&self, arguments: &str) -> String {
-        let text = attempt(&mut self.command(arguments)).unwrap_err();
-        println!("$ sampan {arguments}\n{text}");
-        text
+        self.refusal("shop", &format!("sampan {arguments}"))
     }
 
     /// Runs a script, which has no single quotes, in a service.
@@ -174,41 +143,4 @@ pub(super) fn wait_for_response(from: &Namespace, arguments: &str, ending: &str)
         let response = curl(from, arguments)?;
         response.ends_with(ending).then_some(()).ok_or(response)
     });
-}
-
-/// Writes `sampan.test/NAME:1`, a web server whose pages belong to `www`, and returns the archive.
-fn write_image(directory: &Path, name: &str, settings: &[(&str, Value)]) -> PathBuf {
-    let archive = directory.join(format!("{name}.tar"));
-    let mut settings = settings.to_vec();
-    settings.push((
-        "Cmd",
-        json!([
-            "sh",
-            "-c",
-            "trap exit TERM; httpd -f -h /www -p 8080 & wait"
-        ]),
-    ));
-
-    image::write_configured(
-        &archive,
-        &[&format!("sampan.test/{name}:1")],
-        &settings,
-        |root| {
-            // The libraries of curl are most of the image.
-            fs::remove_dir_all(root.join("lib")).unwrap();
-            image::add_program(root, &tools().join("busybox/bin/busybox"));
-
-            fs::write(
-                root.join("etc/passwd"),
-                format!("root:x:0:0::/:\nwww:x:{WWW}:0::/:\n"),
-            )
-            .unwrap();
-            fs::write(root.join("etc/group"), format!("root:x:0:\nwww:x:{WWW}:\n")).unwrap();
-            fs::write(root.join("www/index.html"), name).unwrap();
-            for path in ["www", "www/index.html"] {
-                chown(root.join(path), Some(WWW), Some(WWW)).unwrap();
-            }
-        },
-    );
-    archive
 }

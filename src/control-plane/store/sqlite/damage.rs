@@ -39,8 +39,8 @@ pub(super) fn recover(options: &SqliteOptions, what: &str) -> Result<(Connection
     let refuse = |why: String| Error::Corrupt {
         path: path.display().to_string(),
         what: format!(
-            "{what}; {why}. Restore a backup with `sampan restore FILE`, or move {} away to begin with an empty cluster",
-            options.directory.display()
+            "{what}; {why}. Restore a backup with `sampan restore FILE`. To begin with an empty cluster, run `sampan uninstall` \
+             and move the data directory aside"
         ),
     };
     let Some(copied) = disk::metadata(&copy)? else {

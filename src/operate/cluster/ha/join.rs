@@ -100,7 +100,7 @@ pub enum JoinError {
     NoToken,
     #[error(
         "this server has lost its store and knows no other server to get it from. Pass --server, or run `sampan restore \
-         FILE`. To begin with an empty cluster, move <data-dir>/server aside"
+         FILE`. To begin with an empty cluster, run `sampan uninstall` and move the data directory aside"
     )]
     NoServer,
     #[error(

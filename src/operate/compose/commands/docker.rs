@@ -13,7 +13,7 @@ use sampan_cri::import::reference::{canonical, normalize, repository};
 use sampan_diagnose::json::Json as _;
 use sampan_util::disk;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::task::JoinError;
 
 use self::locate::Daemon;
@@ -178,6 +178,7 @@ impl DockerState {
                 std::mem::swap(&mut state, &mut other);
             }
             state.images_error = state.images_error.or(other.images_error);
+            state.networks.append(&mut other.networks);
             state.foreign_containers.append(&mut other.containers);
             state
                 .foreign_containers
@@ -201,8 +202,7 @@ impl DockerState {
 
         let mut state = Self::new(containers, volumes.unwrap_or_default());
         state.socket = Some(socket.to_owned());
-        // Without them, an external network is taken for an ordinary bridge, with a warning.
-        state.networks = api::get(socket, "/networks").unwrap_or_default();
+        state.networks = api::get(socket, "/networks").or_else(|_| stored_networks(daemon))?;
         match api::get(socket, "/images/json") {
             Ok(images) => state.images = images,
             Err(error) => state.images_error = Some(error.to_string()),
@@ -286,6 +286,7 @@ impl DockerState {
         Ok(Self {
             images_error: state.images_error,
             errors: state.errors,
+            networks: stored_networks(daemon)?,
             ..Self::new(state.containers, state.volumes)
         })
     }
@@ -406,6 +407,24 @@ impl DockerState {
             pulled.filter(|other| repository(&normalize(other)) == repository(&normalize(name)));
         Some(own.next()?.split_once('@')?.1)
     }
+}
+
+/// The networks in a daemon's key-value store, in the form of `/networks`.
+///
+/// The store holds each as plain JSON. A free page may still have a deleted one, which at worst keeps a network closed.
+fn stored_networks(daemon: &Daemon) -> Result<Vec<Value>, disk::Error> {
+    let mut networks = Vec::new();
+    for root in &daemon.data_roots {
+        let store = disk::read(&root.join("network/files/local-kv.db"))?.unwrap_or_default();
+        let text = String::from_utf8_lossy(&store);
+        for (start, _) in text.match_indices(r#"{"addrSpace":"#) {
+            let mut record = serde_json::Deserializer::from_str(&text[start..]);
+            networks.extend(Value::deserialize(&mut record).map(|network| {
+                json!({"Name": network["name"], "Internal": network["internal"], "Labels": network["labels"]})
+            }));
+        }
+    }
+    Ok(networks)
 }
 
 fn is_not_listening(error: &io::Error) -> bool {

@@ -117,6 +117,29 @@ fn a_stopped_docker_shows_the_anonymous_volumes_of_its_containers() {
 }
 
 #[test]
+fn a_stopped_docker_shows_its_internal_networks() {
+    let record = |name: &str, is_internal: bool, project: &str| {
+        format!(
+            r#"{{"addrSpace":"LocalDefault","generic":{{}},"internal":{is_internal},"labels":{{"com.docker.compose.project":"{project}"}},"name":"{name}"}}docker/network/v1.0/network/7f28/"#
+        )
+    };
+    let store = [
+        record("vault", true, "edge"),
+        record("proxy", false, "edge"),
+        record("own", true, "app"),
+        r#"{"addrSpace":"cut"#.to_owned(),
+    ];
+    let store = store.join("\0\0");
+    with_files(
+        &[("var/lib/docker/network/files/local-kv.db", store.as_str())],
+        |root| {
+            let state = DockerState::read(root, &StringMap::new(), &planned(STACK).0);
+            assert!(state.internal_networks("app").eq(["vault"]));
+        },
+    );
+}
+
+#[test]
 fn an_exported_image_is_imported_under_its_new_name_or_not_at_all() {
     let config = json!({"rootfs": {"diff_ids": ["sha256:1"]}}).to_string();
     let manifest = json!([{"Config": "config", "Layers": ["layer"], "RepoTags": null}]).to_string();

@@ -175,7 +175,9 @@ fn go_back_to_docker(host: &Host) {
 
 fn outdated_copies_are_kept_with_a_warning(host: &Host) {
     for app in APPS {
-        let report = host.run(app, "docker compose stop; sampan compose up --yes");
+        let refusal = host.refusal(app, "docker compose stop; sampan compose down --copy-back");
+        assert_has(&refusal, &["may have newer data"]);
+        let report = host.run(app, "sampan compose up --yes");
         assert_has(&report, &["--copy-again"]);
         let rows = host.run(
             app,

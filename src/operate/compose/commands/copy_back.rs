@@ -2,6 +2,7 @@
 
 use sampan_diagnose::json::Json as _;
 use sampan_volumes_backup::Volume;
+use serde_json::Value;
 
 use super::api::CLAIM;
 use super::docker::{DockerState, DockerVolume};
@@ -36,6 +37,7 @@ impl Session {
         let volumes = self.volumes(&survey.claims).await?;
         let targets = targets(&project.name, &plan, &survey, &volumes)?;
         self.warn_of_other_versions(project, &survey);
+        self.confirm_changed_targets(&targets, &survey).await?;
 
         let mut lines = self.down(Some(project), options).await?;
         for (volume, DockerVolume { name, path, .. }) in targets {
@@ -68,6 +70,31 @@ impl Session {
             ));
         }
         Ok(lines)
+    }
+
+    /// Asks before it replaces what was written under Docker since the last copy, which may be the newer data.
+    async fn confirm_changed_targets(
+        &self,
+        targets: &[(&Volume, DockerVolume)],
+        survey: &Survey,
+    ) -> Result<()> {
+        let mut changed = Vec::new();
+        for (volume, target) in targets {
+            let claim = survey.claim(&volume.claim.name).unwrap_or(&Value::Null);
+            let path = target.path.clone();
+            let now = tokio::task::spawn_blocking(move || Fingerprint::of(&path)).await?;
+            if !now.is_ok_and(|now| now.is_empty() || now.is_known_to(claim)) {
+                changed.push(target.name.as_str());
+            }
+        }
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let question = format!(
+            "Docker's volume {} has changed since the last copy, and may have newer data than ours. Set it aside, and copy ours?",
+            changed.join(", ")
+        );
+        self.confirm(&question).await
     }
 
     fn warn_of_other_versions(&self, project: &Project, survey: &Survey) {
@@ -117,7 +144,7 @@ fn targets<'a>(
             .filter(|target| target.is_plain && found.is_empty());
         match (volume, target) {
             (None, _) => refusals.push(format!("claim {name} has no local-path volume on this machine; see `sampan volume convert` and `move`")),
-            (_, None) => refusals.push(format!("Docker has no single plain volume for claim {name}; run `docker compose up --no-start` first")),
+            (_, None) => refusals.push(format!("Docker has no local volume for {name}, or several; run `docker compose up --no-start` first")),
             (Some(volume), Some(target)) => {
                 let user = survey.docker.user_of(&target.path);
                 refusals.extend(user.map(|user| format!("the running Docker container {user} uses the volume {}", target.name)));

@@ -226,8 +226,13 @@ impl Fingerprint {
         })
     }
 
+    /// Whether the directory has no entry.
+    pub(super) fn is_empty(&self) -> bool {
+        self.digest == format!("1:{:032x}", 0)
+    }
+
     /// Whether the claim got or declined this state. A claim that started empty, or is from 0.4.0, has only its age.
-    fn is_known_to(&self, claim: &Value) -> bool {
+    pub(super) fn is_known_to(&self, claim: &Value) -> bool {
         match claim.annotation(FINGERPRINT) {
             Some(recorded) => recorded == self.digest,
             None => claim.time("metadata.creationTimestamp") >= Some(self.modified),

@@ -18,7 +18,7 @@ def await_message(database: Database, text: str) -> None:
 def move_unwritten_file(database: Database, move: Callable[[Guest], None]) -> None:
     (primary, standby), path = database.pair(), f"{database.path()}/unwritten"
     primary.run("echo 60 >/proc/sys/vm/dirty_ratio && echo 50 >/proc/sys/vm/dirty_background_ratio")
-    primary.run(f"rm -f {path} && head -c {MIB}M /dev/urandom >/run/unwritten")
+    primary.run(f"rm -f {path} && head -c {MIB << 20} /dev/urandom >/run/unwritten")
     primary.monitor(f"block_set_io_throttle ssd 0 0 {(MIB << 20) // FLUSH_SECONDS} 0 0 0")
     began = time.monotonic()
     written = primary.run(f"cp /run/unwritten {path} && cksum </run/unwritten && rm /run/unwritten")

@@ -50,7 +50,7 @@ adopt_current_release() {
     say "this script's release is no longer at $release_url: installing the one that is there now"
     # The last line tells an empty file, which refuses every release, from none.
     # shellcheck disable=SC2016 # the inner shell expands these
-    keys=$(as_root sh -c '[ ! -e "$0" ] || { cat "$0"; echo; echo "# $0"; }' /etc/sampan/release.pub) ||
+    keys=$(as_root sh -c 'case $(LC_ALL=C ls -d "$0" 2>&1) in *"No such file"*) ;; *) cat "$0" && echo && echo "# $0" ;; esac' /etc/sampan/release.pub) ||
         fail "cannot read /etc/sampan/release.pub; nothing was done"
     if [ -n "$keys" ]; then
         # The machine's keys may have been rotated since this script was made.

@@ -202,6 +202,13 @@ class Cluster:
             trouble = KERNEL_TROUBLE.search(guest.read("console"))
             assert not trouble, f"{guest.name}: {trouble}"
 
+    def save_kernel_logs(self) -> None:
+        """Adds each kernel's log, with the stacks of blocked tasks, to the guest's `shell` file. A shell may be blocked too."""
+        for guest in self.guests.values():
+            if guest.qemu.poll() is None and guest.qemu.stdin:
+                guest.qemu.stdin.write(b"echo w >/proc/sysrq-trigger; dmesg; cat /proc/drbd; grep . /sys/block/*/inflight\n")
+        time.sleep(10)
+
 
 def cached_image(name: str, suite: str, script: Path, *inputs: Path) -> Path:
     """Installs what is missing, and returns the directory of the image that the script makes."""
@@ -235,6 +242,9 @@ def cluster(binary: str, kind: type[Guest] = Guest) -> Iterator[Cluster]:
         running.start_guests(kind, image)
         yield running
         running.check_kernels()
+    except AssertionError:
+        running.save_kernel_logs()
+        raise
     finally:
         running.stop_server()
         if running.repository:

@@ -162,6 +162,14 @@ impl State {
             || standby.is_some_and(|device| device.differs)
     }
 
+    /// Whether a growth accounts for the difference, so that a resync is enough.
+    pub fn is_difference_from_growth(&self) -> bool {
+        let devices =
+            [&self.assignment.primary, &self.assignment.standby].map(|copy| self.device(copy));
+        let mut differing = devices.iter().flatten().filter(|device| device.differs);
+        differing.clone().count() > 0 && differing.all(|device| device.grown)
+    }
+
     /// Whether both kernels say that they are connected, up to date and without a difference.
     pub fn do_kernels_agree(&self) -> bool {
         [&self.assignment.primary, &self.assignment.standby]
@@ -305,6 +313,8 @@ pub struct Device {
     pub diverged: bool,
     /// Both copies count as up to date, but blocks are marked as different.
     pub differs: bool,
+    /// The marks came with a growth, not from a comparison. A device that grows while it reconnects marks all of its new part.
+    pub grown: bool,
     /// The disk has requests, and has completed none for a long time.
     pub hung: bool,
     pub bytes: u64,

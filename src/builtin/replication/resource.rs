@@ -21,7 +21,7 @@ pub const NAME_PREFIX: &str = "rv-";
 /// Annotates the CRD with [`SCHEMA_REVISION`]. 0.3.0's has none.
 const SCHEMA_ANNOTATION: &str = "storage.sampan.io/schema-revision";
 /// Raised with each new field, which an earlier schema would prune.
-const SCHEMA_REVISION: u32 = 4;
+const SCHEMA_REVISION: u32 = 5;
 pub const MAX_VOLUMES: u16 = 100;
 pub const MIN_BYTES: u64 = 32 << 20;
 /// DRBD's metadata has a fixed size, which covers this much.
@@ -244,7 +244,7 @@ fn schema() -> Value {
     );
     let device = object(json!({
         "link": text, "primary": flag, "peerPrimary": flag, "disk": text, "peerDisk": text, "frozen": flag, "unsettled": flag,
-        "diverged": flag, "differs": flag, "hung": flag, "bytes": bytes,
+        "diverged": flag, "differs": flag, "grown": flag, "hung": flag, "bytes": bytes,
     }));
     let trust = object(json!({
         "verified": flag, "suspect": flag, "attachments": number, "token": number, "matchedToken": number,

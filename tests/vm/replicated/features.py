@@ -36,6 +36,23 @@ def the_size_is_enforced_and_grows(database: Database) -> None:
     assert int(primary.run(f"du -m {image_of(database)}").split()[0]) >= 127, "fstrim has released the reserved space"
 
 
+def a_growth_ends_at_the_next_connection(database: Database) -> None:
+    """As when the link drops between the growth of the images and that of the device."""
+    primary, standby = database.pair()
+    slot = database.volumes()[0]["status"]["slot"]
+    primary.run("kill -STOP $(cat /run/sampan.pid)")
+    create_claim(database.name, size="136Mi")
+    primary.run(f"fallocate -l 136M {image_of(database)} && losetup --set-capacity /dev/loop{17700 + 2 * slot}")
+    wait("the standby's image has grown", lambda: database.volumes()[0]["status"]["replication"]["reports"][standby.name]["fileBytes"] == 136 << 20)
+    standby.run(f"drbdsetup disconnect $(cut -d' ' -f1,2 /run/sampan-replicas/{slot}/connection) --force")
+    wait("the new part is marked", lambda: "oos:8192" in primary.run("cat /proc/drbd"))
+    primary.run("kill -CONT $(cat /run/sampan.pid)")
+
+    wait("the marks are gone", lambda: "oos:0" in primary.run("cat /proc/drbd"))
+    wait("the claim has grown", lambda: get(f"pvc {database.name}")["status"]["capacity"]["storage"] == "136Mi")
+    assert not database.volumes()[0]["status"].get("differed") and "replaced" not in standby.run("ls /ssd/storage/replicas")
+
+
 def image_of(database: Database) -> str:
     return f"/ssd/storage/replicas/{database.volumes()[0]['metadata']['name']}/volume.img"
 
@@ -230,6 +247,7 @@ def a_snapshot_is_restored_without_a_second_node(database: Database) -> None:
 STEPS = [
     only_the_peer_reaches_the_port,
     the_size_is_enforced_and_grows,
+    a_growth_ends_at_the_next_connection,
     an_image_that_the_standby_cannot_get_is_reported,
     a_drain_switches_over,
     a_drain_waits_for_a_slow_disk,

@@ -29,6 +29,7 @@ pub(super) fn plan(volume: &ReplicatedVolume, own: &Report, now: i64) -> Option<
 
     let is_idle = state.assignment.mode == Mode::Paired
         && device.is_synchronised()
+        && !device.differs
         && device.link == Link::Connected;
     let peer = state
         .report_of(&state.assignment.standby)

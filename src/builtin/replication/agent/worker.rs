@@ -106,6 +106,8 @@ pub(super) struct Worker {
     rests: Vec<Instant>,
     /// The disk's count of completed requests, and since when others have been waiting at that count.
     last_progress: Option<(u64, Instant)>,
+    /// The device's size when it was first seen, or last without marked blocks.
+    unmarked_bytes: u64,
     /// This worker has prepared the present device for a shutdown.
     is_prepared: bool,
     is_flushing: bool,
@@ -140,6 +142,7 @@ impl Worker {
             timers: Timers::default(),
             rests: Vec::new(),
             last_progress: None,
+            unmarked_bytes: 0,
             is_prepared: false,
             is_flushing: false,
             incoming: Progress::default(),
@@ -243,6 +246,12 @@ impl Worker {
         }
         if let (Some(device), Some((_, since))) = (&mut self.device, self.last_progress) {
             device.hung = since.elapsed() > HUNG_TIMEOUT;
+        }
+        if let Some(device) = &mut self.device {
+            if self.unmarked_bytes == 0 || (device.is_synchronised() && !device.differs) {
+                self.unmarked_bytes = device.bytes;
+            }
+            device.grown = device.differs && device.bytes > self.unmarked_bytes;
         }
         Ok(())
     }

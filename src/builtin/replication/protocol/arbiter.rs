@@ -140,7 +140,7 @@ fn is_sync_in_doubt(state: &State) -> bool {
     is_unverified || is_primary_old || state.has_difference()
 }
 
-/// Gives up a standby that differs from a primary that has been checked and mounted.
+/// Gives up a standby that differs from a primary that has been checked and mounted, unless a growth explains that.
 fn reject(state: &State) -> Proposal {
     let primary = state.device(&state.assignment.primary)?;
     let standby = state.trust(&state.assignment.standby)?;
@@ -156,7 +156,13 @@ fn reject(state: &State) -> Proposal {
     } else {
         GRACE
     };
-    is_due.then_some((Decision::RejectStandby, delay))
+    // The kernel resynchronises marked blocks only after the primary has been alone.
+    let decision = if state.is_difference_from_growth() {
+        Decision::Enter(Mode::IsolatingPrimary)
+    } else {
+        Decision::RejectStandby
+    };
+    is_due.then_some((decision, delay))
 }
 
 /// Whether this copy has every acknowledged write.

@@ -499,6 +499,23 @@ fn a_standby_that_differs_is_moved_aside() {
 }
 
 #[test]
+fn the_marks_of_an_interrupted_growth_are_resynchronised() {
+    for marked in [&[0][..], &[1], &[0, 1]] {
+        let mut cluster = Cluster::new(0, None, ["a", "b"]);
+        for node in marked {
+            cluster.kernels.grow_unsynchronised(*node);
+        }
+        cluster.settle();
+        let trace = &cluster.trace;
+        assert!(
+            cluster.state.in_sync && cluster.state.do_kernels_agree(),
+            "{trace:#?}"
+        );
+        assert!(!trace.contains(&"b: MoveAside".to_owned()), "{trace:#?}");
+    }
+}
+
+#[test]
 fn a_primary_that_cannot_mount_is_kept_away_from_its_standby() {
     let mut cluster = Cluster::new(0, None, ["a", "b"]);
     cluster.faults[0].cannot_mount = true;

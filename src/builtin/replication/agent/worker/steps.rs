@@ -151,6 +151,7 @@ impl Worker {
 
     fn attach(&mut self) -> Result<(), Error> {
         self.timers = Timers::default();
+        self.unmarked_bytes = 0;
         self.is_prepared = false;
         self.prepare_host()?;
         self.note_attachment()?;

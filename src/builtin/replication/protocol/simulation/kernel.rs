@@ -98,6 +98,13 @@ impl Kernels {
         }
     }
 
+    /// A growth that the link has interrupted, and that the next connection has completed.
+    pub(super) fn grow_unsynchronised(&mut self, node: usize) {
+        self.files(node).has_marked_blocks = true;
+        self.device(node).grown = true;
+        self.propagate();
+    }
+
     pub(super) fn has_data(&self) -> bool {
         let mut copies = self.hosts.iter().flat_map(|host| &host.files);
         copies.any(|files| self.is_current(files) && files.saved.disk > Disk::Inconsistent)

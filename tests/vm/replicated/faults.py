@@ -144,7 +144,11 @@ def cut_in_growth(database: Database, primary: Guest, standby: Guest) -> None:
     size = (database.volumes()[0]["status"]["bytes"] >> 20) + 8
     create_claim(database.name, size=f"{size}Mi")
     time.sleep(random.uniform(0, 3))
-    cut(random.choice([primary, standby]))
+    victim = random.choice([primary, standby])
+    cut(victim)
+    # The growth may have ended before the cut, and the volume's health is then some seconds behind.
+    database.await_commits()
+    wait("both copies are connected again", lambda: victim.run("cat /proc/drbd 2>/dev/null || true").count("ds:UpToDate/UpToDate") == len(database.claims))
     wait("the claim has grown", lambda: get(f"pvc {database.name}")["status"]["capacity"]["storage"] == f"{size}Mi")
 
 

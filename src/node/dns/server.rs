@@ -368,6 +368,7 @@ async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
 
 /// Our usual port if it is free at these addresses, else one that is.
 pub async fn free_port(addresses: &[IpAddr]) -> u16 {
+    const PORT_ATTEMPTS: usize = 10;
     for address in addresses {
         let Err(error) = try_bind(SocketAddr::new(*address, PORT)).await else {
             continue;
@@ -375,10 +376,13 @@ pub async fn free_port(addresses: &[IpAddr]) -> u16 {
         if error.kind() != std::io::ErrorKind::AddrInUse {
             continue;
         }
-        let other = try_bind(SocketAddr::new(*address, 0)).await;
-        if let Ok(port) = other.and_then(|(socket, _)| Ok(socket.local_addr()?.port())) {
-            tracing::info!(%address, port, "port {PORT} is in use by another program; cluster DNS listens on a different port");
-            return port;
+        // The port that the host chooses for UDP may be in use for TCP.
+        for _ in 0..PORT_ATTEMPTS {
+            let other = try_bind(SocketAddr::new(*address, 0)).await;
+            if let Ok(port) = other.and_then(|(socket, _)| Ok(socket.local_addr()?.port())) {
+                tracing::info!(%address, port, "port {PORT} is in use by another program; cluster DNS listens on a different port");
+                return port;
+            }
         }
     }
     PORT

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
@@ -41,9 +42,17 @@ async fn resolver() -> SocketAddr {
     address
 }
 
-async fn free_address() -> SocketAddr {
-    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    socket.local_addr().unwrap()
+/// An address for UDP and TCP that no other test gets. A port that the kernel has chosen for one transport may be in use for the
+/// other, so this one is below those that it chooses from.
+fn own_address() -> SocketAddr {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(15_000);
+    let is_free = |address: &SocketAddr| {
+        std::net::UdpSocket::bind(address).is_ok() && std::net::TcpListener::bind(address).is_ok()
+    };
+    std::iter::repeat_with(|| NEXT_PORT.fetch_add(1, Ordering::Relaxed))
+        .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
+        .find(is_free)
+        .unwrap()
 }
 
 struct World {
@@ -68,7 +77,7 @@ impl World {
         let namespace: Namespace =
             serde_json::from_value(json!({"metadata": {"name": "shop"}})).unwrap();
         client.create(&namespace).await.unwrap();
-        let address = free_address().await;
+        let address = own_address();
         let settings = Settings {
             listen: vec![address],
             clients: None,
@@ -304,7 +313,7 @@ async fn bare_server(upstream: SocketAddr) -> (Arc<Server>, Arc<RwLock<Records>>
     let server = Arc::new(Server::new(records.clone(), forwarder, None, Some(lookup)));
     let world = World {
         server: FakeServer::new(),
-        address: free_address().await,
+        address: own_address(),
         shutdown: Shutdown::new(),
         running: None,
     };
@@ -349,8 +358,8 @@ async fn a_docker_name_is_never_repeated_to_another_client() {
 
 /// A resolver with 60 addresses for every name, and none of them over UDP.
 async fn resolver_of_large_answers() -> SocketAddr {
-    let listener = tokio::net::TcpListener::bind("127.0.0.3:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+    let address = SocketAddr::from(([127, 0, 0, 3], own_address().port()));
+    let listener = tokio::net::TcpListener::bind(address).await.unwrap();
     let socket = UdpSocket::bind(address).await.unwrap();
     let respond = |query: &[u8], count| {
         let query = Message::from_vec(query).unwrap();

@@ -3,23 +3,43 @@
 # the service, run the script again, and start the service only if that succeeds.
 # shellcheck disable=SC2154,SC2034 # the variables are shared with install.sh
 
-# The value of a key in the installer's manifest; empty on a new machine.
-installed_value() { sed -n "s|^$1 ||p" /etc/sampan/installed 2>/dev/null; }
+# Whether the path is known not to exist. One that cannot be examined is not, nor is a dangling link or a path below one.
+is_absent() {
+    error=$(LC_ALL=C ls -ld "$1" 2>&1 >/dev/null) || :
+    case $error in *"Permission denied"*) error=$(as_root env LC_ALL=C ls -ld "$1" 2>&1 >/dev/null) || : ;; esac
+    case $error in
+    *"$1"*"No such file"*) [ -d "${1%/*}/" ] || is_absent "${1%/*}" ;;
+    *) return 1 ;;
+    esac
+}
 
-installed_executable() {
-    [ -e /etc/sampan/installed ] || return 0
-    installed_value file | grep -v '^/etc/' | grep -m 1 '/sampan$' || echo /usr/bin/sampan
+# Prints the file, if there is one. The added last line tells an empty file from none.
+read_optional() {
+    is_absent "$1" && return
+    if [ -r "$1" ]; then cat "$1"; else as_root cat "$1"; fi && printf '\n# %s\n' "$1"
+}
+
+# The value of a key in the installer's manifest; empty on a new machine.
+installed_value() { printf '%s\n' "$manifest" | sed -n "s|^$1 ||p"; }
+
+# Sets $manifest and $installed, the executable. Both are empty on a new machine.
+read_installation() {
+    installed=''
+    manifest=$(read_optional /etc/sampan/installed) || fail "cannot read /etc/sampan/installed; nothing was done"
+    [ -n "$manifest" ] || return 0
+    [ -n "$(installed_value data-dir)" ] || fail "/etc/sampan/installed is empty or cut off: see \`sampan check\`; nothing was done"
+    installed=$(installed_value file | grep -v '^/etc/' | grep -m 1 '/sampan$' || echo /usr/bin/sampan)
 }
 
 version_of() { "$1" version 2>/dev/null | sed -n 's/^sampan \([0-9][^ +]*\).*/\1/p'; }
 
-# is_older VERSION OTHER: by the precedence of semantic versions.
-is_older() {
+# is_at_least VERSION OTHER: by the precedence of semantic versions.
+is_at_least() {
     awk -v first="$1" -v second="$2" 'BEGIN {
         m = split(first, a, /[.-]/)
         n = split(second, b, /[.-]/)
-        for (i = 1; i <= m && i <= n; i++) if (a[i] != b[i]) exit !(a[i] < b[i])
-        exit !(m == 3 || n == 3 ? m > n : m < n)
+        for (i = 1; i <= m && i <= n; i++) if (a[i] != b[i]) exit (a[i] < b[i])
+        exit (m == 3 || n == 3 ? m > n : m < n)
     }'
 }
 
@@ -44,14 +64,13 @@ adopt_current_release() {
     download "$release_url/SHA256SUMS" "$work/SHA256SUMS" ||
         fail "$asset is not that of this script's release, and $release_url/SHA256SUMS cannot be downloaded; nothing was done"
     release_sums=$(tr -d '\r' <"$work/SHA256SUMS")
-    has_checksum "$work/$asset" "$(release_checksum "$asset")" ||
+    checksum=$(release_checksum "$asset")
+    has_checksum "$work/$asset" "${checksum:-none}" ||
         fail "$asset does not match its SHA-256 checksum: the download is truncated or corrupt; nothing was done"
 
     say "this script's release is no longer at $release_url: installing the one that is there now"
-    # The last line tells an empty file, which refuses every release, from none.
-    # shellcheck disable=SC2016 # the inner shell expands these
-    keys=$(as_root sh -c 'case $(LC_ALL=C ls -d "$0" 2>&1) in *"No such file"*) ;; *) cat "$0" && echo && echo "# $0" ;; esac' /etc/sampan/release.pub) ||
-        fail "cannot read /etc/sampan/release.pub; nothing was done"
+    # An empty file refuses every release.
+    keys=$(read_optional /etc/sampan/release.pub) || fail "cannot read /etc/sampan/release.pub; nothing was done"
     if [ -n "$keys" ]; then
         # The machine's keys may have been rotated since this script was made.
         unset SAMPAN_RELEASE_KEY
@@ -70,7 +89,8 @@ adopt_current_release() {
 
 # Checks $work/SHA256SUMS against $keys, with a program that was on the machine before.
 verify_signature() {
-    if [ -x "$installed" ]; then
+    # An executable that a power cut has emptied succeeds at everything.
+    if [ -n "$(version_of "$installed")" ]; then
         SAMPAN_RELEASE_KEY=$keys "$installed" upgrade --verify-signature "$work" 2>"$work/verdict" && return
         # 2 is a usage error: that version lacks the option.
         [ $? = 2 ] || { cat "$work/verdict" >&2 && return 1; }
@@ -85,14 +105,15 @@ verify_signature() {
 
 # Refuses an older $binary, and keeps the installed executable for restore_service.
 prepare_upgrade() {
-    [ -x "$installed" ] || return 0
-    old=$(version_of "$installed")
-    new=$(version_of "$binary")
-    if [ -z "$old" ]; then
-        say "warning: $installed does not tell its version, so it is replaced whatever that was" >&2
+    [ -n "$installed" ] || return 0
+    if is_absent "$installed"; then
+        say "warning: $installed is missing, so this release is installed whatever its version was" >&2
         return
     fi
-    if [ -z "$new" ] || is_older "$new" "$old"; then
+    old=$(version_of "$installed")
+    new=$(version_of "$binary")
+    [ -n "$old" ] || fail "$installed does not tell its version, which may be newer: to replace it, move it aside; nothing was done"
+    if [ -z "$new" ] || ! is_at_least "$new" "$old"; then
         fail "version ${new:-unknown} would replace the newer $old: to go back, run \`sampan upgrade --allow-downgrade\`; nothing was done"
     fi
     as_root ln "$installed" "$previous" 2>/dev/null ||
@@ -129,8 +150,9 @@ restore_service() {
     if [ -e "$previous" ] && ! cmp -s "$previous" "$installed"; then as_root mv -f "$previous" "$installed"; fi
     # The owner has turned it off.
     [ "$manager" != systemd ] || systemctl is-enabled --quiet "$service" || return
-    if start_service; then
-        say "the upgrade failed, so version $(version_of "$installed") was started again" >&2
+    old=$(version_of "$installed")
+    if start_service && [ -n "$old" ]; then
+        say "the upgrade failed, so version $old was started again" >&2
     else
         say "the upgrade failed, and $service cannot be started again: see \`sampan check\`" >&2
     fi
@@ -141,7 +163,7 @@ remove_previous() { [ ! -e "$previous" ] || as_root rm -f "$previous"; }
 k3s_main() {
     # A playbook that sets no variable and writes no file shows no sign of k3s, so its URL has to.
     export INSTALL_K3S_EXEC="${INSTALL_K3S_EXEC:-}"
-    installed=$(installed_executable)
+    read_installation
     previous=${installed%/*}/.sampan-previous
     remove_previous
 

@@ -247,6 +247,37 @@ fn a_kept_k3s_script_upgrades(scratch: &Path, machine: &Machine) {
     publish("90.1.0", "ours");
     assert!(run(&mut kept()).contains("ran 90.1.0"));
 
+    // What cannot be read is not absent, which would let an unsigned or older release in.
+    publish("0.0.1", "");
+    let (keys, manifest) = ("/etc/sampan/release.pub", "/etc/sampan/installed");
+    let executable = "/usr/local/bin/sampan";
+    let refused_with = |path: &str, damage: &str, reason: &str| {
+        machine.shell(&format!("mv {path} /run/intact && {damage} {path}"));
+        assert!(!refused(&mut kept(), reason).contains("ran "));
+        machine.shell(&format!("rm {path} && mv /run/intact {path}"));
+    };
+    refused_with(keys, "ln -s /absent", "cannot read /etc/sampan/release.pub");
+    refused_with(
+        keys,
+        "ln -s release.pub",
+        "cannot read /etc/sampan/release.pub",
+    );
+    publish("0.0.1", "ours");
+    refused_with(
+        manifest,
+        "ln -s /absent",
+        "cannot read /etc/sampan/installed",
+    );
+    refused_with(manifest, "touch", "empty or cut off");
+    refused_with(executable, "ln -s /absent", "does not tell its version");
+    publish("90.1.0", "other");
+    refused_with(
+        executable,
+        "install /dev/null",
+        "not valid for any known key",
+    );
+    publish("90.1.0", "ours");
+
     // Without an installed executable, minisign checks the signature.
     machine.shell("rm /etc/sampan/installed /usr/local/bin/sampan /usr/local/bin/systemctl");
     assert!(run(&mut kept()).contains("ran 90.1.0"));

@@ -162,7 +162,7 @@ impl Candidate {
         match present.filter(|other| other.process != self.presence.process) {
             Some(_) if self.was_present => {
                 return Some(Step::Stop(
-                    "another server runs with a copy of its data directory; move the copy aside and join with an empty one",
+                    "another server runs with a copy of its data directory; run `sampan uninstall`, move the copy aside, and join again",
                 ));
             }
             // This server's earlier process has died, and may still hold the leader key.

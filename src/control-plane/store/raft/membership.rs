@@ -272,7 +272,7 @@ impl Node {
                 .await;
             // Two servers that vote under one id could each break the other's promises.
             if report.is_ok_and(|report| report.process != announcement.process) {
-                let reason = "its data directory is a copy of a running server's. Move the data directory aside, and join with an empty one";
+                let reason = "its data directory is a copy of a running server's. Run `sampan uninstall`, move the copy aside, and join again";
                 return Ok(Verdict {
                     refusal: Some(reason.to_owned()),
                     ..Verdict::default()

@@ -154,7 +154,7 @@ fn check_members(members: &[MemberStatus], joiner: &Joiner) -> Result<(), Refusa
                 Reason::ServiceUnavailable,
                 format!(
                     "this server would replace {name}, which still runs at {address}. If its data directory is a copy of that \
-                 one's, move it aside and join with an empty one"
+                 one's, run `sampan uninstall`, move the copy aside, and join again"
                 ),
             ));
         }

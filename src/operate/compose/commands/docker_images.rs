@@ -1,19 +1,22 @@
 //! Starts a project that comes from Docker on the very images that Docker ran: a newer one may migrate its data for good.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use sampan_cri::import::reference::canonical;
 use sampan_diagnose::json::Json as _;
 use sampan_kubelet::images::inspect::{ImageDetails, PullPolicy, PullResponse};
 
+use super::api::pod_spec;
 use super::docker::{DockerState, api};
 use super::error::{Cause, CommandError, Result};
 use super::facts::Survey;
 use super::images::{image_facts, policy_of, pulling_node};
+use super::storage::writable_paths;
 use super::{Session, UpOptions, refuse, versions};
 use crate::model::Project;
-use crate::plan::ImageFacts;
+use crate::plan::{ImageFacts, Plan};
 
 /// The pull policy of an image that Docker built. No flag overrides it: a registry may have a stranger's image of that name.
 pub(super) const BUILT: &str = "built";
@@ -159,6 +162,61 @@ impl Session {
     }
 }
 
+/// Why the first `up` must not start: the project has data, and Docker cannot say which versions wrote it.
+pub(super) fn unknown_versions(
+    project: &Project,
+    plan: &Plan,
+    survey: &Survey,
+    options: &UpOptions,
+) -> Option<String> {
+    let docker = &survey.docker;
+    let error = docker.images_error.as_ref()?;
+    let is_waived = options.no_docker_check || options.pull == Some(PullPolicy::Always);
+    if is_waived || !survey.record.is_null() || !survey.is_at_home() {
+        return None;
+    }
+
+    let mut unknown = crate::convert::images(project);
+    unknown.retain(|name| {
+        // A daemon that responds names the image of each container.
+        let has_container = project.services.iter().any(|(key, service)| {
+            service.image.as_ref() == Some(name)
+                && docker.socket.is_some()
+                && !docker.containers_of(&project.name, key).is_empty()
+        });
+        !name.contains('@') && !has_container && docker.image_id(name).is_none()
+    });
+    if unknown.is_empty() || !has_data(&project.name, plan, docker, options) {
+        return None;
+    }
+    Some(format!(
+        "cannot ask Docker for its version of {}, and another might migrate the project's data: {error}. Run this again once Docker responds; or --pull always updates the app, and --no-docker-check goes on without Docker",
+        Vec::from_iter(unknown).join(", ")
+    ))
+}
+
+/// Whether the services may start on data that exists already.
+fn has_data(project: &str, plan: &Plan, docker: &DockerState, options: &UpOptions) -> bool {
+    let has_copy = plan
+        .claims
+        .iter()
+        .any(|claim| !options.no_copy && !docker.volumes_for(project, &claim.source).is_empty());
+    let has_export = plan
+        .workloads
+        .iter()
+        .flat_map(|workload| pod_spec(&workload.object).list("volumes"))
+        .any(|volume| volume.has("nfs"));
+    has_copy || has_export || writable_paths(plan).into_iter().any(may_have_content)
+}
+
+/// Whether a path is neither missing nor an empty directory.
+fn may_have_content(path: &Path) -> bool {
+    match path.read_dir() {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
+}
+
 /// With containerd's image store, Docker's ID is the registry's digest.
 fn is_same(image: &ImageDetails, id: &str) -> bool {
     image.id == id || image.digest.as_deref() == Some(id)
@@ -285,7 +343,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::commands::docker::tests::state;
+    use crate::commands::docker::tests::{state, with_files};
     use crate::commands::testing::{STACK, planned};
 
     /// Each container of the service `db` has an image, its ID, and the label `oneoff`.
@@ -335,6 +393,50 @@ mod tests {
         assert_eq!(wanted(&later).unwrap(), "");
         later.copies_again = true;
         assert_eq!(wanted(&later).unwrap(), "old");
+    }
+
+    #[test]
+    fn a_first_up_on_existing_data_needs_dockers_versions() {
+        with_files(&[("full/rows", "1")], |root| {
+            std::fs::create_dir(root.join("empty")).unwrap();
+            let refuses = |image: &str, source: &str, survey: &Survey, options: &UpOptions| {
+                let source = root.join(source);
+                let (project, plan) = planned(&format!(
+                    "services: {{db: {{image: '{image}', volumes: ['{}:/data']}}}}",
+                    source.display()
+                ));
+                unknown_versions(&project, &plan, survey, options).is_some()
+            };
+            let mut survey = survey(&[], Value::Null);
+            let plain = UpOptions::default();
+            assert!(!refuses("db", "full", &survey, &plain));
+
+            survey.docker.images_error = Some("stopped".to_owned());
+            let pinned = format!("db@sha256:{:064}", 1);
+            for (image, source, expected) in [
+                ("db", "full", true),
+                ("db", "full/rows", true),
+                ("db", "empty", false),
+                ("db", "missing", false),
+                (&pinned, "full", false),
+            ] {
+                let is_refused = refuses(image, source, &survey, &plain);
+                assert_eq!(is_refused, expected, "{image} {source}");
+            }
+
+            let pulls = UpOptions {
+                pull: Some(PullPolicy::Always),
+                ..UpOptions::default()
+            };
+            let unchecked = UpOptions {
+                no_docker_check: true,
+                ..UpOptions::default()
+            };
+            assert!(!refuses("db", "full", &survey, &pulls));
+            assert!(!refuses("db", "full", &survey, &unchecked));
+            survey.record = json!({"metadata": {"name": "app"}});
+            assert!(!refuses("db", "full", &survey, &plain));
+        });
     }
 
     #[test]

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::api::{CLAIM, pod_spec};
 use super::docker::{DockerError, DockerState, DockerVolume};
-use super::docker_images::with_built_images;
+use super::docker_images::{unknown_versions, with_built_images};
 use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::record::resolved;
@@ -46,6 +46,7 @@ impl Session {
             &survey.options,
             &self.facts(&project, survey).await?,
         )?;
+        refuse(unknown_versions(&project, &plan, survey, options).as_slice())?;
         changes::narrow(&mut plan, &project);
         if !survey.copies_again && !options.no_copy && survey.is_at_home() {
             survey.copies_again = self.ask_to_copy_again(&plan, survey, options).await?;

@@ -256,10 +256,21 @@ fn host_path<'a>(
     if let Some(ClaimSource::Bind { path }) = claim.map(|claim| &claim.source) {
         return Some(path.as_path());
     }
+    let volume = volume_of(workload, mount)?;
+    volume.at("hostPath.path").as_str().map(Path::new)
+}
+
+/// Whether a workload's mount is an anonymous volume of which each replica has its own.
+fn is_per_replica(workload: &Value, mount: Option<&Value>) -> bool {
+    volume_of(workload, mount).is_some_and(|volume| {
+        volume["emptyDir"].is_object() && volume["emptyDir"]["medium"].is_null()
+    })
+}
+
+fn volume_of<'a>(workload: &'a Value, mount: Option<&Value>) -> Option<&'a Value> {
     let name = mount?.text("name");
     let mut volumes = pod_spec(workload).list("volumes").iter();
-    let volume = volumes.find(|volume| volume.text("name") == name)?;
-    volume.at("hostPath.path").as_str().map(Path::new)
+    volumes.find(|volume| volume.text("name") == name)
 }
 
 /// Returns the copies and the warnings.
@@ -355,9 +366,13 @@ fn copies(
                     && used.source.ends_with("_data")
                     && !options.no_copy
                 {
-                    warnings.push(format!(
-                        "{text}, which is not copied because the file has no such volume"
-                    ));
+                    if is_per_replica(&workload.object, mount) {
+                        refusals.push(format!("{text}, which cannot be copied to a service with several replicas; keep one replica and its container, or go on without that volume after `docker compose rm {}`", own.service));
+                    } else {
+                        warnings.push(format!(
+                            "{text}, which is not copied because the file has no such volume"
+                        ));
+                    }
                 } else if survey.is_moving()
                     && let Some(path) = host_path(&workload.object, mount, claim)
                     && !resolved(&used.source).starts_with(resolved(path))
@@ -481,6 +496,19 @@ mod tests {
                 "{containers}"
             );
         }
+    }
+
+    #[test]
+    fn the_anonymous_volume_of_a_scaled_service_stops_the_move() {
+        let labels =
+            json!({"com.docker.compose.project": "app", "com.docker.compose.service": "db"});
+        let mount = json!({"Name": "c", "Source": "/docker/c/_data", "Destination": "/data"});
+        let mut survey = survey(json!([{"State": "exited", "Labels": labels, "Mounts": [mount]}]));
+        let scaled = "services: {db: {image: db, restart: always, scale: 2, volumes: [/data]}}";
+        assert_eq!(copied(scaled, &survey), "refused");
+        assert_eq!(copied(&scaled.replace("volumes", "tmpfs"), &survey), "");
+        survey.record = json!({"metadata": {"name": "app"}});
+        assert_eq!(copied(scaled, &survey), "");
     }
 
     #[test]

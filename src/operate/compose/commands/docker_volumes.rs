@@ -15,7 +15,9 @@ use super::docker_images::{unknown_versions, with_built_images};
 use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::record::resolved;
-use super::storage::{FINGERPRINT, VolumeCopy, is_external, lacks_data, walk, writable_paths};
+use super::storage::{
+    FINGERPRINT, VolumeCopy, is_external, is_interrupted, lacks_data, walk, writable_paths,
+};
 use super::{Session, UpOptions, changes, refuse};
 use crate::model::Project;
 use crate::plan::{Claim, ClaimSource, Plan};
@@ -47,8 +49,9 @@ impl Session {
             &self.facts(&project, survey).await?,
         )?;
         refuse(unknown_versions(&project, &plan, survey, options).as_slice())?;
-        changes::narrow(&mut plan, &project);
         if !survey.copies_again && !options.no_copy && survey.is_at_home() {
+            refuse(mixed_data(&project.name, &plan, survey).await?.as_slice())?;
+            changes::narrow(&mut plan, &project);
             survey.copies_again = self.ask_to_copy_again(&plan, survey, options).await?;
         }
         survey.taken_images = self.take_images(&project, survey, options).await?;
@@ -239,6 +242,33 @@ impl Fingerprint {
             None => claim.time("metadata.creationTimestamp") >= Some(self.modified),
         }
     }
+}
+
+/// Why an interrupted copy must not continue: it would add Docker's present data to volumes that were copied earlier.
+async fn mixed_data(project: &str, plan: &Plan, survey: &Survey) -> Result<Option<String>> {
+    if !is_interrupted(plan, survey) {
+        return Ok(None);
+    }
+    for claim in plan
+        .claims
+        .iter()
+        .filter(|claim| !lacks_data(survey, claim))
+    {
+        let live = survey.claim(&claim.name).unwrap_or(&Value::Null);
+        let volumes = survey.docker.volumes_for(project, &claim.source);
+        for DockerVolume { name, path, .. } in volumes.into_iter().filter(|volume| volume.is_plain)
+        {
+            let now = tokio::task::spawn_blocking(move || Fingerprint::of(&path)).await?;
+            let now = now.map_err(|error| CommandError::DockerVolume(name.clone(), error))?;
+            if !now.is_known_to(live) {
+                return Ok(Some(format!(
+                    "a copy from Docker was interrupted, and Docker's volume {name} has changed since claim {} got its data, so going on would mix old and new data; `sampan compose up --copy-again` copies all volumes and sets ours aside, and --no-copy goes on without the rest",
+                    claim.name
+                )));
+            }
+        }
+    }
+    Ok(None)
 }
 
 fn wants_copy(claim: &Claim, survey: &Survey, options: &UpOptions) -> bool {
@@ -525,6 +555,37 @@ mod tests {
         assert_eq!(copied(STACK, &survey), "app_data");
         survey.docker = DockerState::default();
         assert_eq!(copied(STACK, &survey), "refused");
+    }
+
+    #[test]
+    fn an_interrupted_copy_continues_only_if_docker_has_changed_nothing() {
+        let yaml =
+            "services: {db: {image: db, volumes: ['a:/a', 'b:/b']}}\nvolumes: {a: {}, b: {}}";
+        let plan = planned(yaml).1;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        let is_refused = |survey: &Survey| {
+            let refusal = runtime.block_on(mixed_data("app", &plan, survey));
+            refusal.unwrap().is_some()
+        };
+        with_files(&[("rows", "1")], |root| {
+            let copied = Fingerprint::of(root).unwrap().digest;
+            let volumes = json!([{"Name": "app_a", "Driver": "local", "Mountpoint": root}]);
+            let mut survey = Survey {
+                docker: state(json!([]), volumes),
+                claims: vec![
+                    json!({"metadata": {"name": "a", "annotations": {FINGERPRINT: copied}}}),
+                    json!({"metadata": {"name": "b", "annotations": {"compose.sampan.io/awaits-copy": "true"}}}),
+                ],
+                ..Survey::default()
+            };
+            assert!(!is_refused(&survey));
+            std::fs::write(root.join("rows"), "1 2").unwrap();
+            assert!(is_refused(&survey));
+            survey.claims[1]["metadata"]["annotations"] = Value::Null;
+            assert!(!is_refused(&survey));
+        });
     }
 
     #[test]

@@ -165,6 +165,12 @@ pub(super) fn lacks_data(survey: &Survey, claim: &Claim) -> bool {
         .is_none_or(|live| live.annotation(AWAITS_COPY).is_some())
 }
 
+/// Whether an earlier run began to fill one of the plan's claims, and did not finish.
+pub(super) fn is_interrupted(plan: &Plan, survey: &Survey) -> bool {
+    let mut claims = plan.claims.iter();
+    claims.any(|claim| survey.claim(&claim.name).is_some() && lacks_data(survey, claim))
+}
+
 /// The paths on the home node to which the plan's services write data.
 pub(super) fn writable_paths(plan: &Plan) -> Vec<&Path> {
     let mut paths = Vec::new();

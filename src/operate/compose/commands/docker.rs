@@ -385,6 +385,10 @@ impl DockerState {
         internal.map(|network| network.text("Name"))
     }
 
+    pub(super) fn has_network(&self, name: &str) -> bool {
+        self.networks.iter().any(|network| network["Name"] == name)
+    }
+
     /// The ID of the image that has this name now.
     pub(super) fn image_id(&self, name: &str) -> Option<&str> {
         let has_name = |image: &&Value| {

@@ -279,7 +279,7 @@ fn wanted_images<'a>(
             survey
                 .docker
                 .image_id(name)
-                .filter(|_| is_moving)
+                .filter(|_| is_moving || !service.profiles.is_empty())
                 .map(|id| (name, id)),
         );
 
@@ -343,7 +343,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::commands::docker::tests::{state, with_files};
+    use crate::commands::docker::tests::{state, with_files, with_image};
     use crate::commands::testing::{STACK, planned};
 
     /// Each container of the service `db` has an image, its ID, and the label `oneoff`.
@@ -393,6 +393,23 @@ mod tests {
         assert_eq!(wanted(&later).unwrap(), "");
         later.copies_again = true;
         assert_eq!(wanted(&later).unwrap(), "old");
+    }
+
+    #[test]
+    fn a_profile_that_is_enabled_later_takes_dockers_tag() {
+        let mut project = planned(STACK).0;
+        let mut survey = survey(&[], json!({"metadata": {"name": "app"}}));
+        survey.docker = with_image("db:latest", "old");
+        assert!(wanted_images(&project, &survey, None).unwrap().is_empty());
+
+        project.services.get_mut("db").unwrap().profiles = vec!["tools".to_owned()];
+        assert_eq!(
+            wanted_images(&project, &survey, None).unwrap(),
+            [("db", "old")].into()
+        );
+        survey.record["metadata"]["annotations"] =
+            json!({"compose.sampan.io/images": "db=sha256:1\n"});
+        assert!(wanted_images(&project, &survey, None).unwrap().is_empty());
     }
 
     #[test]

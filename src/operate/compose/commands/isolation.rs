@@ -42,6 +42,13 @@ impl Session {
         {
             self.warn("without the built-in network, DNS and proxy, names resolve only within the project, to addresses that change");
         }
+
+        let policies = self.project_policies().await?;
+        for name in unknown_networks(project, &self.namespace, &policies, docker) {
+            self.warn(&format!(
+                "no other project is on the external network {name}, nor was it found in Docker; check its name"
+            ));
+        }
         Ok(())
     }
 
@@ -118,6 +125,23 @@ fn networks_in(labels: &Value) -> impl Iterator<Item = &String> {
 
 fn network_of(policy: &Value) -> Option<&String> {
     networks_in(policy.at("spec.podSelector.matchLabels")).next()
+}
+
+/// Returns the project's external networks that neither Docker nor a project outside the namespace `own` has.
+fn unknown_networks<'a>(
+    project: &'a Project,
+    own: &str,
+    policies: &[Value],
+    docker: &DockerState,
+) -> Vec<&'a str> {
+    let is_known = |name: &str| {
+        let label = networks::label(name);
+        let mut others = policies.iter().filter(|policy| policy.namespace() != own);
+        docker.has_network(name) || others.any(|policy| network_of(policy) == Some(&label))
+    };
+    let external = project.networks.values().filter(|network| network.external);
+    let names = external.map(|network| network.name.as_str());
+    names.filter(|name| !is_known(name)).collect()
 }
 
 /// Whether a network's policy leads outside.
@@ -265,6 +289,17 @@ services:
 networks: {{vault: {{name: vault, {keys}}}}}"
         );
         planned(&yaml).1.objects().cloned().collect()
+    }
+
+    #[test]
+    fn an_external_network_that_nobody_else_has_is_named() {
+        let yaml = "services: {a: {image: a, networks: [default, vault, valut]}}
+networks: {vault: {external: true}, valut: {external: true}}";
+        let project = planned(yaml).0;
+        let policies = deployed("edge", "internal: false");
+        let unknown = |own| unknown_networks(&project, own, &policies, &DockerState::default());
+        assert_eq!(unknown("app"), ["valut"]);
+        assert_eq!(unknown("edge"), ["valut", "vault"]);
     }
 
     #[test]

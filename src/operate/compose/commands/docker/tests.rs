@@ -15,6 +15,14 @@ pub fn state(containers: Value, volumes: Value) -> DockerState {
     DockerState::new(containers, serde_json::from_value(volumes).unwrap())
 }
 
+/// The state of a daemon that has only this image.
+pub fn with_image(name: &str, id: &str) -> DockerState {
+    DockerState {
+        images: vec![json!({"Id": id, "RepoTags": [name]})],
+        ..DockerState::default()
+    }
+}
+
 /// Runs `check` on a new directory with these files, in which `ROOT` stands for the directory.
 pub fn with_files<T>(files: &[(&str, &str)], check: impl FnOnce(&Path) -> T) -> T {
     let root = std::env::temp_dir().join(format!("sampan-docker-{:x}", rand::random::<u32>()));
@@ -183,4 +191,5 @@ fn dockers_internal_networks_count_unless_the_project_declared_them() {
         ..DockerState::default()
     };
     assert_eq!(Vec::from_iter(state.internal_networks("app")), ["vault"]);
+    assert!(state.has_network("proxy") && !state.has_network("porxy"));
 }

@@ -149,9 +149,12 @@ pub(super) fn usage(service: NamedService) -> Usage {
 
     if !traefik::is_proxy(&service) {
         for mount in declared_volumes(service, &mut BTreeSet::new()) {
+            // A subpath or an image's name is repeated for each heir, like the target.
+            let paths = mount.target + mount.sub_path.as_deref().unwrap_or_default();
             match &mount.source {
-                Source::Bind(bind) => add(&mount.target, Some(&bind.path), 0),
-                _ => add(&mount.target, None, 0),
+                Source::Bind(bind) => add(&paths, Some(&bind.path), 0),
+                Source::Image(image) => add(&(paths + image), None, 0),
+                _ => add(&paths, None, 0),
             }
         }
     }

@@ -153,6 +153,27 @@ fn a_project_past_a_limit_is_refused() {
     let long = (0..70).map(|index| format!("/{index}{}, ", "/a".repeat(2000)));
     Case::web(&format!("volumes: [{}]", String::from_iter(long))).assert_refused("in the paths");
 
+    let long = "a".repeat(4097);
+    for (mount, volume) in [
+        ("'v:/a'".to_owned(), format!("name: {long}")),
+        (
+            "'v:/a'".to_owned(),
+            format!("driver_opts: {{o: bind, device: {long}}}"),
+        ),
+        (
+            format!("{{type: volume, source: v, target: /a, volume: {{subpath: {long}}}}}"),
+            String::new(),
+        ),
+        (
+            format!("{{type: image, source: {long}, target: /a}}"),
+            String::new(),
+        ),
+    ] {
+        let mut case = Case::web(&format!("volumes: [{mount}]"));
+        case.text += &format!("volumes: {{v: {{{volume}}}}}");
+        case.assert_refused("at most 4096 bytes");
+    }
+
     let uses = (0..34).map(|index| format!("{{source: s, target: t{index}}}, "));
     let mut case = Case::web(&format!("secrets: [{}]", String::from_iter(uses)));
     case.text += "secrets: {s: {file: ./s}}";

@@ -183,27 +183,31 @@ impl Change {
             return Ok(());
         };
         // The guard depends on the record, so that is written even if the copy fails.
-        let copied = self.copy_runtime(data_dir, report);
+        let copied = copy_runtime(&self.previous, data_dir, report);
         manifest.set_data_dir(data_dir)?;
         manifest.write()?;
         Ok(remove_unused(&self.previous, data_dir, copied?)?)
     }
+}
 
-    /// Gives a directory without a container runtime that of the release. Returns whether it did.
-    fn copy_runtime(&self, data_dir: &Path, report: Report) -> Result<bool, Error> {
-        let Some((_, archive)) = PrivateRuntime::of(&self.previous).archive() else {
-            return Ok(false);
-        };
-        if PrivateRuntime::of(data_dir).is_chosen()? {
-            return Ok(false);
-        }
-        install::install_runtime(&archive, data_dir, report)?;
-        Ok(true)
+/// Gives a directory without a container runtime that of the previous one. Returns whether it did.
+pub(crate) fn copy_runtime(
+    previous: &Path,
+    data_dir: &Path,
+    report: Report,
+) -> Result<bool, Error> {
+    let Some((_, archive)) = PrivateRuntime::of(previous).archive() else {
+        return Ok(false);
+    };
+    if PrivateRuntime::of(data_dir).is_chosen()? {
+        return Ok(false);
     }
+    install::install_runtime(&archive, data_dir, report)?;
+    Ok(true)
 }
 
 /// Removes the installer's own files from a directory in which no node has ever started.
-fn remove_unused(
+pub(crate) fn remove_unused(
     previous: &Path,
     current: &Path,
     has_copied_runtime: bool,

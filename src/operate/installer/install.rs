@@ -115,9 +115,14 @@ pub fn install(
         data_dir: data_dir.clone(),
         ..Manifest::default()
     });
+    let previous_dir = manifest.data_dir.clone();
+    let mut has_new_runtime = false;
     if settings.container_runtime_endpoint.is_none() && !settings.disable_agent {
         if let Some(archive) = path_in(environment::RUNTIME_ARCHIVE) {
             install_runtime(archive, &data_dir, report)?;
+            has_new_runtime = true;
+        } else if previous_dir != data_dir {
+            has_new_runtime = data_location::copy_runtime(&previous_dir, &data_dir, report)?;
         }
         let added = packages::ensure_runtime(&data_dir.join("agent/bin"), report)?;
         manifest.packages.extend(added);
@@ -139,6 +144,10 @@ pub fn install(
         &mut manifest,
         report,
     )?;
+    // The manifest no longer names that directory, so no uninstall would find these files.
+    if let Err(error) = data_location::remove_unused(&previous_dir, &data_dir, has_new_runtime) {
+        report(format!("warning: {error}"));
+    }
     if let Some(mode) = k3s_mode {
         let settings = Settings {
             data_dir: data_dir.clone(),

@@ -104,8 +104,8 @@ fn a_playbook_installs_uses_and_removes_a_server_by_the_names_of_k3s() {
 fn an_agent_is_installed_before_it_has_its_token() {
     let machine = Machine::new("tokenless");
     let mut mistaken = machine.install(&["agent", "--server=https://10.97.0.2:6443"]);
-    mistaken.env("K3S_DATA_DIR", &machine.data_dir);
     run(mistaken.env("INSTALL_K3S_SKIP_START", "true"));
+    machine.shell("test -e /var/lib/sampan/k3s-mode");
 
     // The variable replaces the stored flag, which would win over it.
     let mut install = machine.install(&[]);
@@ -113,6 +113,7 @@ fn an_agent_is_installed_before_it_has_its_token() {
     install.env("K3S_DATA_DIR", &machine.data_dir);
     run(install.env("INSTALL_K3S_SKIP_START", "true"));
     assert_eq!(machine.shell("cat /etc/sampan/arguments"), "agent\n");
+    machine.shell("test ! -e /var/lib/sampan");
 
     let told = fails(&mut machine.sampan(&["agent", "--check"]));
     assert!(told.contains("no token was given"), "{told}");

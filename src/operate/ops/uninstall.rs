@@ -163,6 +163,17 @@ pub fn run(
         std::path::absolute(&data_dir).context("the working directory cannot be read")?;
     // The manifest applies only to its own data directory.
     let installed = installed.filter(|list| list.data_dir == data_dir);
+    if request.purge
+        && let Some(manifest) = &installed
+        && let Some(script) = manifest.outdated_uninstaller()?
+    {
+        anyhow::bail!(
+            "{} passes --purge for an earlier data directory, so nothing was changed. `sampan uninstall` keeps {}; to delete that, \
+             remove the script and add --purge",
+            script.display(),
+            data_dir.display()
+        );
+    }
     let found = observe::inspect(&data_dir, installed.clone(), request.purge)
         .context("nothing was changed")?;
     let steps = plan::plan(&found, request.purge);

@@ -31,6 +31,7 @@ fn a_data_dir_that_is_set_after_the_installation_is_followed_and_never_founded_a
     run(machine
         .install(&SERVICE)
         .env("INSTALL_K3S_SKIP_START", "true"));
+    machine.shell("cp -p /usr/local/bin/k3s-uninstall.sh /run/first-uninstall.sh");
     machine.shell("rm /usr/local/bin/k3s-killall.sh; sed -i /killall/d /etc/sampan/installed");
     machine.shell(&format!("echo 'data-dir: {data}' >{CONFIG}"));
     let service = start("create configmap mine");
@@ -59,6 +60,15 @@ fn a_data_dir_that_is_set_after_the_installation_is_followed_and_never_founded_a
     machine.shell(&format!("echo 'data-dir: /var/lib/moved' >{CONFIG}"));
     let service = start("get configmap mine");
     machine.shell("cmp /var/lib/rancher/k3s/server/token /var/lib/moved/server/token");
+
+    // As if no start had been able to renew the script.
+    let script = "/usr/local/bin/k3s-uninstall.sh";
+    machine.shell(&format!(
+        "cp -p {script} /run/renewed.sh && cp /run/first-uninstall.sh {script}"
+    ));
+    let told = fails(machine.command(script).arg("--yes"));
+    assert!(told.contains("for an earlier data directory"), "{told}");
+    machine.shell(&format!("cp /run/renewed.sh {script}"));
     machine.shell(
         "k3s-uninstall.sh && flock -n /var/lib/moved/lock test -e /var/lib/moved/server/db/state.db",
     );

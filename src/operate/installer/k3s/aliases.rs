@@ -306,9 +306,33 @@ fn run_as_root(executable: &Path, subcommand: &str) -> String {
 /// The lines of `k3s-uninstall.sh`. Like k3s's, it deletes the data only in the default place: a directory
 /// that the owner chose may hold other files.
 fn uninstaller(executable: &Path, data_dir: &Path) -> String {
-    let is_default = data_dir == Path::new(DEFAULT_DATA_DIR) || data_dir == Path::new(DATA_DIR);
-    let purge = if is_default { " --purge" } else { "" };
+    let purge = if is_default(data_dir) { " --purge" } else { "" };
     run_as_root(executable, &format!("uninstall{purge}"))
+}
+
+fn is_default(data_dir: &Path) -> bool {
+    data_dir == Path::new(DEFAULT_DATA_DIR) || data_dir == Path::new(DATA_DIR)
+}
+
+impl Manifest {
+    /// A `k3s-uninstall.sh` that still purges, although the data directory is one of the owner's by now.
+    ///
+    /// While there is one, `--purge` may not be the owner's word.
+    pub fn outdated_uninstaller(&self) -> Result<Option<&Path>, disk::Error> {
+        if is_default(&self.data_dir) {
+            return Ok(None);
+        }
+        for Alias { path, .. } in &self.aliases {
+            if !path.to_string_lossy().ends_with("-uninstall.sh") || !is_marked(path)? {
+                continue;
+            }
+            let script = disk::read(path)?.unwrap_or_default();
+            if String::from_utf8_lossy(&script).contains(" uninstall --purge") {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
+    }
 }
 
 fn place(
@@ -360,7 +384,33 @@ fn record(path: &Path, target: Option<PathBuf>, manifest: &mut Manifest) -> Resu
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn an_uninstaller_is_outdated_if_it_would_purge_a_directory_of_the_owners() {
+        let name = format!("sampan-{}-uninstall.sh", std::process::id());
+        let path = std::env::temp_dir().join(name);
+        for (made_for, data_dir, is_outdated) in [
+            (DEFAULT_DATA_DIR, "/mnt/ssd", true),
+            (DEFAULT_DATA_DIR, DATA_DIR, false),
+            ("/mnt/old", "/mnt/ssd", false),
+        ] {
+            let lines = uninstaller(Path::new("/s"), Path::new(made_for));
+            std::fs::write(&path, format!("{MARK}\n{lines}\n")).unwrap();
+            let manifest = Manifest {
+                data_dir: data_dir.into(),
+                aliases: vec![Alias {
+                    path: path.clone(),
+                    target: None,
+                }],
+                ..Manifest::default()
+            };
+            let found = manifest.outdated_uninstaller().unwrap();
+            assert_eq!(found.is_some(), is_outdated, "{made_for} {data_dir}");
+        }
+        std::fs::remove_file(path).unwrap();
+    }
 
     #[test]
     fn the_uninstaller_deletes_only_a_default_data_directory() {

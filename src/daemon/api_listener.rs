@@ -47,6 +47,10 @@ impl ApiListener {
                 )
             })?);
         }
+        // Nodes limit their own connections, but Pods and kubectl at a remote site do not.
+        listeners
+            .iter()
+            .for_each(sampan_net::path::limit_packet_size);
         Ok(Self(listeners))
     }
 

@@ -78,11 +78,12 @@ impl HttpClient {
             upgrade_tls: TlsConnector::from(config.tls.config(&[b"http/1.1"])?),
             dialer: Arc::clone(&config.dialer),
         };
+        let ping_interval = config.dialer.ping_interval();
         let pool = Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .http2_keep_alive_interval(ping_interval.unwrap_or(KEEP_ALIVE_INTERVAL))
             .http2_keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .http2_keep_alive_while_idle(true)
             .http2_initial_stream_window_size(STREAM_WINDOW)

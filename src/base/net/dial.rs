@@ -1,6 +1,7 @@
 //! Dialers, which open the connection to a host: plain TCP here, a tunnel in other crates.
 
 use std::io;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::net::TcpStream;
@@ -14,6 +15,11 @@ pub trait Dialer: Send + Sync + 'static {
 
     /// The name that the server's certificate must have, if that is not the host.
     fn server_name(&self) -> Option<&str> {
+        None
+    }
+
+    /// How long an HTTP/2 connection may be silent before it sends a ping, if not the client's default.
+    fn ping_interval(&self) -> Option<Duration> {
         None
     }
 }

@@ -14,6 +14,7 @@ pub mod health;
 pub mod io;
 mod listen;
 pub mod liveness;
+pub mod path;
 pub mod relay;
 pub mod reverse_proxy;
 pub mod routes;

@@ -13,8 +13,6 @@ use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::{BoxedIo, Dialer};
-
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel closes a connection after this long without a response; the protocols above it time out sooner.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,27 +42,11 @@ pub async fn probe(address: SocketAddr) -> Option<ProbeResponse> {
     }
 }
 
-fn keep_alive(stream: &TcpStream, interval: Duration) -> io::Result<()> {
+pub(crate) fn keep_alive(stream: &TcpStream, interval: Duration) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, interval)?;
     sockopt::set_tcp_keepintvl(stream, interval)?;
     sockopt::set_tcp_keepcnt(stream, KEEPALIVE_TIMEOUT.div_duration_f32(interval) as u32)?;
     Ok(sockopt::set_socket_keepalive(stream, true)?)
-}
-
-/// TCP with keepalives, which trigger a reset when the server has rebooted or its address has moved to another machine.
-#[derive(Debug, Clone, Copy)]
-pub struct KeepAliveDialer;
-
-impl Dialer for KeepAliveDialer {
-    fn dial(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<BoxedIo>> {
-        let host = host.to_owned();
-        Box::pin(async move {
-            let stream = TcpStream::connect((host.as_str(), port)).await?;
-            stream.set_nodelay(true)?;
-            keep_alive(&stream, 3 * HEARTBEAT_INTERVAL)?;
-            Ok(Box::new(stream) as BoxedIo)
-        })
-    }
 }
 
 /// TCP keepalives on a connection: they pass firewalls and NAT, and wake no process. It keeps the connection open.
@@ -94,7 +76,7 @@ pub fn round_trip(stream: &TcpStream) -> Option<Duration> {
     Some(Duration::from_micros(micros.into()))
 }
 
-fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
+pub(crate) fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
     // SAFETY: `tcp_info` consists of integers, so all zeros is a valid value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut length = size_of_val(&info) as libc::socklen_t;

@@ -36,7 +36,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_TIMEOUT: Duration = Duration::from_secs(32);
 /// Watches are streams that stay open; clients expect to have at least 250 of them.
 const MAX_STREAMS: u32 = 1000;
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The server's pings only find clients that are gone. More of them would add to the traffic of metered nodes.
+const KEEP_ALIVE_INTERVAL: Duration = crate::path::METERED_PING_INTERVAL;
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_HEADER_BYTES: u32 = 1024 * 1024;
 /// An idle connection costs a few kilobytes; more of them than this are an attack or a bug.

@@ -13,8 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use sampan_api::link::Link;
 use sampan_api::user::well_known;
 use sampan_client::{Client, Credentials, Error, HttpsTransport};
-use sampan_net::liveness::KeepAliveDialer;
-use sampan_net::{Dialer, ServerIdentity, TcpDialer};
+use sampan_net::path::ServerDialer;
+use sampan_net::{ServerIdentity, Trust};
 use sampan_pki::authority::is_signed_by;
 use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::files::{self, PUBLIC};
@@ -202,12 +202,17 @@ impl JoiningNode {
         who: &Credentials,
     ) -> Result<HttpsTransport, JoinError> {
         let servers = Servers::new(&self.server, &self.dir.join(SERVERS_FILE)).known();
-        let trust = authority.servers();
-        // On a metered link the pings of HTTP/2 have to find a dead connection.
-        let dialer: Arc<dyn Dialer> = match self.link {
-            Link::Lan | Link::Wan => Arc::new(KeepAliveDialer),
-            Link::Metered => Arc::new(TcpDialer),
-        };
+        self.transport_to(servers, authority.servers(), who)
+    }
+
+    fn transport_to(
+        &self,
+        servers: Vec<String>,
+        trust: Trust,
+        who: &Credentials,
+    ) -> Result<HttpsTransport, JoinError> {
+        let is_metered = self.link == Link::Metered;
+        let dialer = Arc::new(ServerDialer { is_metered });
         HttpsTransport::with_servers(servers, trust, who, USER_AGENT, dialer)
             .map_err(|source| self.unreachable(source))
     }
@@ -246,7 +251,7 @@ impl JoiningNode {
         }
         // Without a token the CA cannot be verified.
         let token = token.ok_or(JoinError::NoToken)?;
-        let pem = self.fetch(None, path).await?;
+        let pem = self.fetch(path).await?;
         self.vouch(&token, &pem)?;
         if token.authority_hash.is_none() {
             tracing::warn!(
@@ -268,15 +273,10 @@ impl JoiningNode {
     }
 
     /// Fetches the certificate at a public path. Retries with back-off while the server is unreachable, since machines
-    /// boot in any order.
-    async fn fetch(
-        &self,
-        authority: Option<&str>,
-        path: &'static str,
-    ) -> Result<String, JoinError> {
-        let transport =
-            HttpsTransport::new(&self.server, authority, &Credentials::Anonymous, USER_AGENT)
-                .map_err(|source| self.unreachable(source))?;
+    /// boot in any order. The server is not verified, so the caller must check the result against the token.
+    async fn fetch(&self, path: &'static str) -> Result<String, JoinError> {
+        let servers = vec![self.server.clone()];
+        let transport = self.transport_to(servers, Trust::Anything, &Credentials::Anonymous)?;
         let mut failures = 0;
         loop {
             match transport.get_path(path).await {

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sampan_client::{Credentials, HttpsTransport};
+use sampan_net::path::ServerDialer;
 use sampan_net::tls::TlsError;
-use sampan_net::{SharedAuthorities, TcpDialer, Trust};
+use sampan_net::{SharedAuthorities, Trust};
 use sampan_pki::authority::is_signed_by;
 use sampan_pki::files::{self, PUBLIC};
 use sampan_pki::join::authority_hash;
@@ -143,7 +144,8 @@ impl NodeAuthorities {
 
 /// The CA that join tokens hash now, from a server that `trust` verifies.
 async fn current_authority(servers: Vec<String>, trust: Trust) -> Result<String, String> {
-    let (who, dialer) = (Credentials::Anonymous, Arc::new(TcpDialer));
+    let who = Credentials::Anonymous;
+    let dialer = Arc::new(ServerDialer { is_metered: false });
     let mut problem = "no server is known".to_owned();
     for server in servers {
         let transport = HttpsTransport::with_servers(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use http::{Method, Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
@@ -17,10 +18,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::pki_types::ServerName;
 use sampan_api::link::Link;
 use sampan_net::liveness::{Heartbeat, SilenceMonitor};
+use sampan_net::path::ServerDialer;
 use sampan_net::{Body, BoxError, BoxedIo, ClientTls, Dialer as _, TcpDialer, Trust, empty, relay};
 use sampan_pki::Identity;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -69,6 +70,8 @@ struct Connection {
     stream: BoxedIo,
     /// `None` on a metered link.
     monitor: Option<SilenceMonitor>,
+    /// Resolves once a new connection would use smaller packets.
+    outdated: BoxFuture<'static, ()>,
 }
 
 impl fmt::Display for LinkState {
@@ -172,7 +175,8 @@ impl Agent {
         let host = url.host().ok_or("the URL has no host")?;
         let host = host.trim_matches(['[', ']']);
         let timing = Timing::of(self.link);
-        let dial = TcpStream::connect((host, url.port_u16().unwrap_or(443)));
+        let is_metered = self.link == Link::Metered;
+        let dial = ServerDialer { is_metered }.connect(host, url.port_u16().unwrap_or(443));
         let stream = match timeout(timing.connect_timeout, dial).await {
             Err(_) => return Err(Unreachable("the connection timed out".to_owned()).into()),
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::HostUnreachable => {
@@ -180,15 +184,15 @@ impl Agent {
             }
             Ok(stream) => stream?,
         };
-        stream.set_nodelay(true)?;
+        let outdated = stream.outdated();
         let mut protocols = vec![PROTOCOL];
         protocols.extend(self.link.is_remote().then_some(REMOTE_PROTOCOL));
-        let monitor = if self.link == Link::Metered {
+        let monitor = if is_metered {
             None
         } else {
             Some(SilenceMonitor::new(
-                Heartbeat::start(&stream)?,
-                stream.peer_addr()?,
+                Heartbeat::start(stream.socket())?,
+                stream.socket().peer_addr()?,
             ))
         };
         let tls = ClientTls {
@@ -209,6 +213,7 @@ impl Agent {
                 id,
                 stream: Box::new(stream),
                 monitor,
+                outdated,
             }),
             Err(error) if is_unknown_protocol(&error) => {
                 Err("the server has no tunnels; upgrade it".into())
@@ -223,6 +228,7 @@ impl Agent {
             id,
             stream,
             monitor,
+            outdated,
         } = connection;
         let (connected, silent) = (LinkState::Connected(id), LinkState::Silent(id));
         let is_in = |links: &BTreeMap<_, _>| {
@@ -247,7 +253,7 @@ impl Agent {
         } else {
             tracing::info!(server = url, "tunnel connected");
             let served = tokio::select! {
-                served = self.serve(stream) => served,
+                served = self.serve(stream, outdated) => served,
                 never = self.report_silence(url, id, monitor) => match never {},
             };
             if let Err(error) = served {
@@ -280,16 +286,24 @@ impl Agent {
         }
     }
 
-    async fn serve(&self, mut stream: BoxedIo) -> Result<(), BoxError> {
+    async fn serve(
+        &self,
+        mut stream: BoxedIo,
+        outdated: BoxFuture<'static, ()>,
+    ) -> Result<(), BoxError> {
         stream.write_u8(ACCEPTED).await?;
         stream.flush().await?;
         let tasks = TaskScope::default();
         let (targets, executor) = (Arc::clone(&self.targets), tasks.executor());
+        // Each stream holds a receiver, so the channel is closed while there is none.
+        let streams = watch::Sender::new(());
+        let open_streams = streams.clone();
         let service = service_fn(move |request| {
             let (targets, executor) = (Arc::clone(&targets), executor.clone());
+            let in_use = open_streams.subscribe();
             async move {
                 let mut response = Response::<Body>::new(empty());
-                *response.status_mut() = join(request, &targets, &executor).await;
+                *response.status_mut() = join(request, &targets, &executor, in_use).await;
                 Ok::<_, Infallible>(response)
             }
         });
@@ -303,7 +317,16 @@ impl Agent {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .serve_connection(TokioIo::new(stream), service);
-        Ok(connection.await?)
+
+        // A remote tunnel would take minutes to notice a stall of its own, so it reconnects when that interrupts nothing.
+        let replaceable = async {
+            outdated.await;
+            streams.closed().await;
+        };
+        tokio::select! {
+            served = connection => Ok(served?),
+            () = replaceable, if self.link.is_remote() => Err("the path needs smaller packets".into()),
+        }
     }
 }
 
@@ -317,6 +340,7 @@ async fn join(
     request: Request<Incoming>,
     targets: &LocalTargets,
     executor: &ScopedExecutor,
+    in_use: watch::Receiver<()>,
 ) -> StatusCode {
     let authority = request.uri().authority();
     let target = authority.and_then(|authority| Target::parse(authority.as_str()));
@@ -340,6 +364,7 @@ async fn join(
         if let Ok(stream) = upgrade.await {
             relay::relay(TokioIo::new(stream), local).await;
         }
+        drop(in_use);
     });
     StatusCode::OK
 }

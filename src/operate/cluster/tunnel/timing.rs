@@ -59,10 +59,11 @@ const WAN: Timing = Timing {
     server_ping: ping(120, 60),
 };
 
+/// TCP keepalives do the pings' work, for less than half the bytes.
 const METERED: Timing = Timing {
     retry: retry_within(10_000),
     spare_retry: retry_within(600_000),
-    node_ping: ping(60, 30),
+    node_ping: ping(600, 60),
     ..WAN
 };
 

@@ -42,7 +42,7 @@ def a_growth_ends_at_the_next_connection(database: Database) -> None:
     slot = database.volumes()[0]["status"]["slot"]
     primary.run("kill -STOP $(cat /run/sampan.pid)")
     create_claim(database.name, size="136Mi")
-    primary.run(f"fallocate -l 136M {image_of(database)} && losetup --set-capacity /dev/loop{17700 + 2 * slot}")
+    primary.run(f"fallocate -l 136M {image_of(database)} && losetup -c /dev/loop{17700 + 2 * slot}")
     wait("the standby's image has grown", lambda: database.volumes()[0]["status"]["replication"]["reports"][standby.name]["fileBytes"] == 136 << 20)
     standby.run(f"drbdsetup disconnect $(cut -d' ' -f1,2 /run/sampan-replicas/{slot}/connection) --force")
     wait("the new part is marked", lambda: "oos:8192" in primary.run("cat /proc/drbd"))

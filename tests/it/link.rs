@@ -55,6 +55,17 @@ fn a_metered_agent_shares_one_connection_and_gets_only_what_it_uses() {
         let open = attempt(&mut agent.shell("ss -Htn state established dport = :6443"))?;
         (open.lines().count() == 2).then_some(()).ok_or(open)
     });
+    eventually(
+        "both will send a keepalive before a NAT forgets them",
+        || {
+            let open = attempt(&mut agent.shell("ss -Htno state established dport = :6443"))?;
+            // `ss` prints a timer of a minute or more with `min`.
+            let is_due = |line: &&str| line.contains("timer:(keepalive,") && !line.contains("min");
+            (open.lines().filter(is_due).count() == 2)
+                .then_some(())
+                .ok_or(open)
+        },
+    );
     eventually("the Lease is renewed each minute", || {
         let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/b";
         let lease = server.get_json(path)?;

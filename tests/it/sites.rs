@@ -1,6 +1,8 @@
 //! A server at home, a shed with two nodes and a van with one. Both sites are behind NAT and use the same subnet.
+//! Their uplinks drop large packets without ICMP.
 
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -136,6 +138,9 @@ fn a_site_serves_itself_and_is_not_confused_with_another() {
     image::write(&root.join("web.tar"), &[IMAGE]);
     let (internet, mut machines) = netns::lan(1);
     let [shed, van] = [1, 2].map(|number| Site::new(&internet, number));
+    shed.uplink.set_mtu(1280);
+    // Too small for the packets with which a node starts.
+    van.uplink.set_mtu(576);
 
     let kubeconfig = format!("--write-kubeconfig={}/home/kubeconfig", root.display());
     let toleration = "--kube-apiserver-arg=default-unreachable-toleration-seconds=1";
@@ -155,6 +160,9 @@ fn a_site_serves_itself_and_is_not_confused_with_another() {
         wait_ready(server, node);
     }
     only_neighbours_get_routes(server, &first, &third);
+    for node in ["shed-1", "van"] {
+        eventually("large packets pass the tunnel", || scrape(server, node));
+    }
     // It is not remote, and so would attract Pods.
     run(&mut server.kubectl("cordon van"));
 
@@ -199,6 +207,48 @@ fn a_site_serves_itself_and_is_not_confused_with_another() {
         holds(answer.contains("NXDOMAIN"), answer)
     });
     is_served_by(&first, server, "camera", &pods[0]);
+}
+
+/// Gets a response through the node's tunnel. With the kubelet's TLS handshake, it fills several packets.
+fn scrape(server: &Sampan, node: &str) -> Result<(), String> {
+    let get = format!("get --request-timeout=30s --raw /api/v1/nodes/{node}/proxy/metrics");
+    let metrics = attempt(&mut server.kubectl(&get))?;
+    holds(metrics.contains("# TYPE"), metrics)
+}
+
+#[test]
+#[ignore = "runs with --long"]
+fn a_metered_tunnel_outlasts_a_nat_that_forgets_after_a_minute() {
+    let scratch = Scratch::new("forgetful");
+    let root = scratch.path();
+    image::write(&root.join("web.tar"), &[IMAGE]);
+    let (internet, mut machines) = netns::lan(1);
+    let van = Site::new(&internet, 1);
+    // By default Linux takes up a forgotten connection again.
+    let forget = "cd /proc/sys/net/netfilter
+        echo 60 >nf_conntrack_tcp_timeout_established
+        echo 60 >nf_conntrack_tcp_timeout_unacknowledged
+        echo 60 >nf_conntrack_tcp_timeout_max_retrans
+        echo 0 >nf_conntrack_tcp_loose";
+    run(van.router.command("sh").args(["-ec", forget]));
+
+    let kubeconfig = format!("--write-kubeconfig={}/home/kubeconfig", root.display());
+    let home = Node::start("server", "home", machines.remove(0), root, &[&kubeconfig]);
+    let server = &home.sampan;
+    let url = format!("--server=https://{}:6443", home.machine.address);
+    let options = [url.as_str(), "--link=metered"];
+    let _agent = Node::start("agent", "van", van.machine(10), root, &options);
+    wait_ready(server, "van");
+
+    let tunnel_address = || {
+        let address = server.get_json("/sampan/v1/tunnels")?["nodes"]["van"].take();
+        holds(address.is_string(), "no tunnel").map(|()| address)
+    };
+    let before = eventually("the node has a tunnel", tunnel_address);
+    // Long enough for the NAT to forget, and for both ends to notice.
+    std::thread::sleep(Duration::from_secs(200));
+    assert_eq!(tunnel_address(), Ok(before));
+    scrape(server, "van").unwrap();
 }
 
 fn only_neighbours_get_routes(server: &Sampan, shed: &Node, van: &Node) {

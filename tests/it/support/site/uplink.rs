@@ -40,6 +40,7 @@ struct Conditions {
     bits_per_second: Option<u64>,
     loss_percent: u32,
     delay: Duration,
+    mtu: Option<u64>,
 }
 
 pub struct Uplink {
@@ -94,6 +95,11 @@ impl Uplink {
     /// A round trip takes twice as long.
     pub fn set_delay(&self, delay: Duration) {
         self.conditions.lock().unwrap().delay = delay;
+    }
+
+    /// Larger packets vanish, and no ICMP error tells the sender.
+    pub fn set_mtu(&self, bytes: u64) {
+        self.conditions.lock().unwrap().mtu = Some(bytes);
     }
 
     pub fn bytes(&self) -> ByteCount {
@@ -163,7 +169,8 @@ impl Queue {
     fn schedule(&mut self, size: u64, conditions: Conditions) -> Option<Instant> {
         let now = Instant::now();
         let is_lost = self.random.random_range(0..100) < conditions.loss_percent;
-        if conditions.is_down || is_lost || self.idle_at > now + MAX_QUEUE_TIME {
+        let is_too_large = conditions.mtu.is_some_and(|mtu| size > mtu);
+        if conditions.is_down || is_lost || is_too_large || self.idle_at > now + MAX_QUEUE_TIME {
             return None;
         }
         let rate = conditions.bits_per_second;

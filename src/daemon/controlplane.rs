@@ -626,6 +626,7 @@ impl Front {
             node: given.relay.own_node().map(str::to_owned),
             agent_dir: settings.agent_dir(),
             client_of: Box::new(move |user| Client::new(api.transport(user))),
+            definer: client.clone(),
         };
         let routes = sampan_cluster::release::router(settings, keys.server_ca.subscribe())
             .merge(ca_rotation::router(

@@ -20,7 +20,7 @@ use sampan_kubelet::images::protocol::{
 };
 
 use crate::kubelets;
-use crate::resources::{ImportedContent, ImportedImage, modify};
+use crate::resources::{ImportedContent, ImportedImage, modify_with_definer};
 
 const COPY_BYTES: usize = 1 << 20;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +38,8 @@ struct Binding {
 /// The blobs of this server's imports, locked against other commands.
 pub struct ImportStore {
     client: Client,
+    /// Creates the CRD at the first import.
+    definer: Client,
     node: String,
     directory: PathBuf,
     lock: File,
@@ -51,11 +53,17 @@ impl ImportStore {
         lock.lock()
             .with_context(|| format!("cannot lock {}", directory.display()))?;
         Ok(Self {
+            definer: client.clone(),
             client,
             node,
             directory,
             lock,
         })
+    }
+
+    /// Lets another client create the CRD, so that the importing user needs no permission for CRDs.
+    pub(crate) fn with_definer(self, definer: Client) -> Self {
+        Self { definer, ..self }
     }
 
     /// Saves a pipe, since an archive is not read in order. The file lasts until [`Self::prune`].
@@ -148,7 +156,7 @@ impl ImportStore {
             node: self.node.clone(),
             manifest: binding.manifest,
         };
-        modify(&self.client, metadata, |record: &mut ImportedImage| {
+        let bind = |record: &mut ImportedImage| {
             if !binding.is_alias
                 && let Some(labels) = &mut record.metadata.labels
             {
@@ -156,8 +164,8 @@ impl ImportStore {
             }
             record.image = binding.name;
             record.architectures.insert(binding.architecture, content);
-        })
-        .await
+        };
+        modify_with_definer(&self.client, &self.definer, metadata, bind).await
     }
 
     /// Also replaces a blob that is there, so that a second import repairs a damaged one.

@@ -152,6 +152,16 @@ pub(crate) async fn modify<K: CustomResource>(
     metadata: ObjectMeta,
     change: impl FnOnce(&mut K),
 ) -> Result<(), Error> {
+    modify_with_definer(client, client, metadata, change).await
+}
+
+/// Like [`modify`], for a `client` that may not create CRDs: `definer` creates the missing one.
+pub(crate) async fn modify_with_definer<K: CustomResource>(
+    client: &Client,
+    definer: &Client,
+    metadata: ObjectMeta,
+    change: impl FnOnce(&mut K),
+) -> Result<(), Error> {
     let before = find::<K>(
         client,
         metadata.namespace.as_deref(),
@@ -165,12 +175,21 @@ pub(crate) async fn modify<K: CustomResource>(
         Some(_) => client.update(&after).await.map(drop),
         None => {
             *after.metadata_mut() = metadata;
-            create(client, &after).await
+            create(client, definer, &after).await
         }
     }
 }
 
-async fn create<K: CustomResource>(client: &Client, new: &K) -> Result<(), Error> {
+async fn create<K: CustomResource>(
+    client: &Client,
+    definer: &Client,
+    new: &K,
+) -> Result<(), Error> {
+    match client.create(new).await {
+        Err(error) if error.is_not_found() => {}
+        created => return created.map(drop),
+    }
+
     let schema = json!({"openAPIV3Schema": object(K::properties())});
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1",
@@ -183,7 +202,7 @@ async fn create<K: CustomResource>(client: &Client, new: &K) -> Result<(), Error
             "versions": [{"name": K::VERSION, "served": true, "storage": true, "schema": schema}],
         },
     });
-    let mut polls = match client
+    let mut polls = match definer
         .create_raw(
             &target_of::<CustomResourceDefinition>(None, None),
             definition,

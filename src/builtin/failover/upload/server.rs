@@ -38,6 +38,8 @@ pub struct ImportTarget {
     pub agent_dir: PathBuf,
     /// Makes a client that acts as this user.
     pub client_of: Box<dyn Fn(UserInfo) -> Client + Send + Sync>,
+    /// The server's own client, which only creates the CRD of imports.
+    pub definer: Client,
 }
 
 struct Server {
@@ -117,8 +119,9 @@ impl Server {
     ) -> BoxFuture<'static, Result<T, Status>> {
         let client = (self.target.client_of)(user.clone());
         let agent_dir = self.target.agent_dir.clone();
+        let definer = self.target.definer.clone();
         let job = task::spawn_blocking(move || -> anyhow::Result<T> {
-            let store = ImportStore::open(client, node, &agent_dir)?;
+            let store = ImportStore::open(client, node, &agent_dir)?.with_definer(definer);
             let result = Handle::current().block_on(change(&store));
             let pruned = Handle::current().block_on(store.prune());
             result.and_then(|value| pruned.map(|()| value))

@@ -1,4 +1,4 @@
-//! The leader's three loops, and what they observe.
+//! The leader's loops, and what they observe.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use sampan_util::Shutdown;
 use crate::kubelets::{self, Kubelets};
 use crate::plan::{self, MovablePod, NodeImages, RequiredImage};
 use crate::resources::find;
-use crate::{eviction, last_run, standby, workload};
+use crate::{eviction, home, last_run, standby, workload};
 
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,6 +48,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
         tokio::join!(
             last_run::run(&cluster),
             eviction::run(&cluster),
+            home::run(&cluster),
             standby::run(&cluster)
         )
     };

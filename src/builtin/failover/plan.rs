@@ -10,6 +10,7 @@ use sampan_kubelet::pod;
 use sampan_scheduler::Configuration;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
+use sampan_scheduler::profile::Profile;
 use sampan_scheduler::snapshot::Snapshot;
 
 use crate::resources::ImportedImage;
@@ -153,6 +154,26 @@ pub(crate) enum Placement {
     Nowhere,
 }
 
+/// The Pod that would replace this one, and its profile. `None` if an extender or another scheduler has a say.
+pub(crate) fn replacement_of<'a>(
+    pod: &Pod,
+    scheduler: &'a Configuration,
+) -> Option<(PodInfo, &'a Profile)> {
+    let mut copy = Pod {
+        status: None,
+        ..pod.clone()
+    };
+    copy.metadata.uid = Some(format!("{}-replacement", pod::uid(&copy)));
+    copy.spec.get_or_insert_default().node_name = None;
+    let mut replacement = PodInfo::new(&copy);
+
+    let mut profiles = scheduler.profiles.iter();
+    let profile = profiles.find(|profile| profile.name == replacement.scheduler_name)?;
+    profile.adapt(&mut replacement);
+    let is_known = scheduler.extenders.is_empty();
+    is_known.then_some((replacement, profile))
+}
+
 /// Finds a node for the Pod's replacement among `ready`, and counts it there, so that the next Pod needs capacity of its own.
 pub(crate) fn place(
     movable: &MovablePod,
@@ -160,23 +181,9 @@ pub(crate) fn place(
     ready: &BTreeMap<String, NodeImages>,
     scheduler: &Configuration,
 ) -> Placement {
-    let mut copy = Pod {
-        status: None,
-        ..Pod::clone(&movable.pod)
-    };
-    copy.metadata.uid = Some(format!("{}-replacement", pod::uid(&copy)));
-    copy.spec.get_or_insert_default().node_name = None;
-    let mut replacement = PodInfo::new(&copy);
-
-    // What an extender or another scheduler would say is unknown.
-    let profile = scheduler
-        .profiles
-        .iter()
-        .find(|profile| profile.name == replacement.scheduler_name);
-    let Some(profile) = profile.filter(|_| scheduler.extenders.is_empty()) else {
+    let Some((replacement, profile)) = replacement_of(&movable.pod, scheduler) else {
         return Placement::Nowhere;
     };
-    profile.adapt(&mut replacement);
 
     // An evicted Pod stays on a dead node, where it still counts for anti-affinity.
     let original = PodInfo::new(&movable.pod);

@@ -47,7 +47,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    fn cycle(&self) -> Cycle<'a> {
+    pub fn cycle(&self) -> Cycle<'a> {
         Cycle {
             pod: self.pod,
             snapshot: self.snapshot,

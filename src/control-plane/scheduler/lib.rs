@@ -12,6 +12,7 @@ pub mod diagnosis;
 mod effects;
 pub mod extender;
 mod hints;
+pub mod home;
 mod inputs;
 mod metrics;
 pub mod node_info;

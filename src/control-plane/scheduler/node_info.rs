@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use sampan_api::node_features::NodeFeatures;
 
+use crate::home::REACHED_CONDITION;
 use crate::pod_info::{HostPort, PodInfo, normalize_image};
 use crate::resources::{Resources, allowed_pods};
 use crate::selector::Labels;
@@ -20,6 +21,9 @@ pub struct NodeInfo {
     pub unschedulable: bool,
     /// Whether its link is `wan` or `metered`.
     pub is_remote: bool,
+    pub is_ready: bool,
+    /// The names of the remote nodes that answer on its pod network, with spaces between.
+    pub reached: String,
     /// What its kubelet supports.
     pub features: NodeFeatures,
     pub allocatable: Resources,
@@ -49,6 +53,8 @@ impl NodeInfo {
         let allocatable = status.and_then(|status| status.allocatable.as_ref());
         self.labels = node.metadata.labels.clone().unwrap_or_default();
         self.is_remote = sampan_client::site::is_remote(node);
+        self.is_ready = sampan_client::nodes::is_ready(node);
+        self.reached = reached_by(node).unwrap_or_default();
         self.features = features_of(node);
         self.taints = node
             .spec
@@ -87,6 +93,9 @@ impl NodeInfo {
             labels: self.labels.clone(),
             taints: self.taints.clone(),
             unschedulable: self.unschedulable,
+            is_remote: self.is_remote,
+            is_ready: self.is_ready,
+            reached: self.reached.clone(),
             features: self.features,
             allocatable: self.allocatable.clone(),
             allowed_pods: self.allowed_pods,
@@ -113,6 +122,7 @@ impl NodeInfo {
             || self.taints != other.taints
             || self.features != other.features
             || self.labels != other.labels
+            || self.reached != other.reached
     }
 
     pub fn add_pod(&mut self, pod: Arc<PodInfo>) {
@@ -135,6 +145,12 @@ impl NodeInfo {
         }
         Some(pod)
     }
+}
+
+fn reached_by(node: &Node) -> Option<String> {
+    let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
+    let found = conditions.find(|condition| condition.type_ == REACHED_CONDITION)?;
+    found.message.clone()
 }
 
 fn features_of(node: &Node) -> NodeFeatures {

@@ -21,6 +21,7 @@ mod volume_limits;
 mod volume_restrictions;
 mod volume_zone;
 
+pub use node_link::HomeRule;
 pub use taint_toleration::tolerates;
 
 use std::fmt;

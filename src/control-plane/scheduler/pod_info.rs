@@ -12,6 +12,7 @@ use crate::devices;
 use sampan_api::node_features::{NodeFeature, NodeFeatures, TCP_SEND_SYSCTLS};
 use sampan_client::ObjectKey;
 
+use crate::home::WorkloadId;
 use crate::resources::Requests;
 use crate::selector::{Labels, NodeTerm, RequiredNodes, Selector};
 use crate::volumes::{ClaimRef, claims_of};
@@ -192,6 +193,7 @@ pub struct PodInfo {
     pub affinity: Affinity,
     pub anti_affinity: Affinity,
     pub claims: Vec<ClaimRef>,
+    pub workload: Option<WorkloadId>,
     /// The fields from here on matter only while the pod is unscheduled, and are empty afterwards.
     pub gates: Vec<String>,
     pub condition: Option<ScheduledCondition>,
@@ -263,6 +265,7 @@ impl PodInfo {
             affinity,
             anti_affinity,
             claims: claims_of(pod),
+            workload: WorkloadId::of_pod(metadata),
             namespace,
             gates: Vec::new(),
             condition: None,

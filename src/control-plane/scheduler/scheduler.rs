@@ -21,6 +21,7 @@ use crate::devices;
 use crate::diagnosis::Diagnosis;
 use crate::effects::{BindError, Effects, Report};
 use crate::extender::Extenders;
+use crate::home::{HomeWorkload, WorkloadId};
 use crate::inputs::SchedulingInputs;
 use crate::metrics::{Attempt, Metrics, Outcome};
 use crate::node_info::NodeInfo;
@@ -80,7 +81,7 @@ pub async fn run(
         queue: Queue::new(configuration.backoff),
         facts: SchedulingInputs::new(&informers),
         effects: Effects::new(
-            client,
+            client.clone(),
             &informers,
             &configuration.profiles,
             extenders.clone(),
@@ -95,8 +96,15 @@ pub async fn run(
         decisions: 0,
     };
     subscribe(&informers, &messages);
+    let start = async {
+        informers.synced().await;
+        while let Some(message) = messages.try_take() {
+            scheduler.take_in(message);
+        }
+        scheduler.recall_home(&client).await;
+    };
     tokio::select! {
-        () = informers.synced() => {}
+        () = start => {}
         () = shutdown.wait() => return,
     }
     loop {
@@ -196,6 +204,27 @@ struct Scheduler {
 }
 
 impl Scheduler {
+    /// Learns which workloads ran at home before this start, from their records and their finished pods.
+    async fn recall_home(&mut self, client: &Client) {
+        if !self.snapshot.nodes().iter().any(|node| node.is_remote) {
+            return;
+        }
+        for record in HomeWorkload::list(client).await {
+            if let Some(workload) = record.workload() {
+                self.snapshot.remember_run(workload, record.node.into());
+            }
+        }
+
+        for pod in self.pods.list(None) {
+            let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+            if let Some(node) = name.and_then(|name| self.snapshot.node(name))
+                && let Some(workload) = WorkloadId::of_pod(&pod.metadata)
+            {
+                self.snapshot.remember_run(workload, node.name.clone());
+            }
+        }
+    }
+
     fn count_pending(&self) {
         self.metrics.set_pending(self.queue.pending());
     }

@@ -7,6 +7,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 pub type Labels = BTreeMap<String, String>;
 
+/// The labels with which charts list what their images run on, which expresses no wish for a node.
+const PLATFORM_LABELS: [&str; 4] = [
+    "kubernetes.io/os",
+    "kubernetes.io/arch",
+    "beta.kubernetes.io/os",
+    "beta.kubernetes.io/arch",
+];
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Test {
     In(Vec<String>),
@@ -188,6 +196,25 @@ impl NodeTerm {
                 .fields
                 .iter()
                 .all(|each| each.matches(field(&each.key)))
+    }
+
+    /// Whether the term matches the node by its name, or by a label that none of the `others` has.
+    pub fn singles_out<'a>(
+        &self,
+        node_name: &str,
+        labels: &Labels,
+        others: impl Iterator<Item = &'a Labels> + Clone,
+    ) -> bool {
+        let is_distinctive = |requirement: &Requirement| {
+            let key = requirement.key.as_str();
+            let is_shared = |other: &Labels| match requirement.test {
+                Test::In(_) => other.get(key) == labels.get(key),
+                _ => requirement.matches(other.get(key).map(String::as_str)),
+            };
+            !PLATFORM_LABELS.contains(&key) && !others.clone().any(is_shared)
+        };
+        self.matches(node_name, labels)
+            && (self.node_names().is_some() || self.labels.iter().any(is_distinctive))
     }
 
     /// The node names that the term's fields allow; `None` when they name no node.

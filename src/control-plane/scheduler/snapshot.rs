@@ -9,6 +9,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 
 use crate::devices::Devices;
+use crate::home::{HomeHistory, WorkloadId};
 use crate::node_info::NodeInfo;
 use crate::pod_groups::Groups;
 use crate::pod_info::{NO_LABELS, PodInfo};
@@ -41,6 +42,7 @@ pub struct Snapshot {
     /// The pods on existing nodes.
     groups: Groups,
     topologies: Topologies,
+    home_history: HomeHistory,
     pods_with_affinity: usize,
     pods_with_required_anti_affinity: usize,
 }
@@ -115,6 +117,25 @@ impl Snapshot {
         self.placed.len()
     }
 
+    // === home ===
+
+    /// Whether the workload has had a pod on a node that is not remote, and has not been declared remote since.
+    pub fn ran_at_home(&self, workload: WorkloadId) -> bool {
+        let node = self.home_history.node_of(workload);
+        node.is_some_and(|node| !self.is_remote(node))
+    }
+
+    /// Remembers that the workload has had a pod on the node, unless that is remote.
+    pub fn remember_run(&mut self, workload: WorkloadId, node: Arc<str>) {
+        if !self.is_remote(&node) {
+            self.home_history.insert(workload, node);
+        }
+    }
+
+    fn is_remote(&self, name: &str) -> bool {
+        self.node(name).is_some_and(|node| node.is_remote)
+    }
+
     // === nodes ===
 
     pub fn set_node(&mut self, node: &Node) {
@@ -187,6 +208,13 @@ impl Snapshot {
     }
 
     fn count_pod(&mut self, pod: &Arc<PodInfo>, at: usize, present: bool) {
+        if let Some(workload) = pod.workload
+            && !self.nodes[at].is_remote
+        {
+            let node = self.nodes[at].name.clone();
+            self.home_history.insert(workload, node);
+        }
+
         match present {
             true => self.groups.add(pod, at),
             false => self.groups.remove(pod, at),

@@ -36,6 +36,13 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
             let own = ListParams::fields(format!("metadata.name={name}"));
             let nodes = informers.lister_with::<Node>(None, own);
             let (sender, mut reports) = watch::channel(Report::default());
+            let (reached_sender, mut reached) = watch::channel(String::new());
+            let publish_reached = async {
+                if reached.changed().await.is_ok() {
+                    let condition = |names: &String| reached_condition(names);
+                    condition::follow(&client, &nodes, name, reached, condition).await;
+                }
+            };
             let publish = async {
                 // Publish nothing before the first check has run: an empty report would claim success.
                 if reports.changed().await.is_ok() {
@@ -45,14 +52,19 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
             tokio::select! {
                 biased;
                 () = stop.wait() => Ok(()),
-                result = keep_checking(&node, &sender) => result,
+                result = keep_checking(&node, &sender, &reached_sender) => result,
+                () = publish_reached => Ok(()),
                 () = publish => Ok(()),
             }
         }
     })))
 }
 
-async fn keep_checking(node: &NodeHost, reports: &watch::Sender<Report>) -> anyhow::Result<()> {
+async fn keep_checking(
+    node: &NodeHost,
+    reports: &watch::Sender<Report>,
+    reached: &watch::Sender<String>,
+) -> anyhow::Result<()> {
     let (mut components, mut network) = (node.parts.follow(), node.network_health.subscribe());
     let mut schedule = ProbeSchedule::default();
     tokio::time::sleep(SETTLE).await;
@@ -68,6 +80,7 @@ async fn keep_checking(node: &NodeHost, reports: &watch::Sender<Report>) -> anyh
         let report = task::spawn_blocking(run).await?;
         log_new_findings(&reports.borrow(), &report);
         reports.send_replace(report);
+        reached.send_replace(schedule.reached_remote_nodes().join(" "));
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
             Ok(()) = components.changed() => tokio::time::sleep(SETTLE).await,
@@ -102,5 +115,16 @@ fn condition_of(report: &Report) -> Condition {
             (false, true) => "AllChecksPassed",
         },
         message: lines.join("\n"),
+    }
+}
+
+/// The condition that tells the scheduler which remote nodes this node reaches.
+fn reached_condition(names: &str) -> Condition {
+    let status = !names.is_empty();
+    Condition {
+        kind: sampan_scheduler::home::REACHED_CONDITION,
+        status,
+        reason: if status { "ProbesAnswered" } else { "NoAnswer" },
+        message: names.to_owned(),
     }
 }

@@ -2,9 +2,15 @@
 
 use super::{COMPONENTS, Grant, Identity};
 
+/// What the scheduler needs beyond Kubernetes' default role, which stays as upstream defines it.
+const SCHEDULER_POLICY: &str = "clusterrole sampan:scheduler
+  list scheduling.sampan.io homeworkloads
+clusterrolebinding sampan:scheduler sampan:scheduler user:system:kube-scheduler
+";
+
 /// In the format of the API server's `policy.txt`. Each role and binding is named after the user.
 pub(crate) fn policies() -> String {
-    let mut text = String::new();
+    let mut text = SCHEDULER_POLICY.to_owned();
     for component in COMPONENTS {
         if let (Identity::Own(grants), Some(user)) = (&component.identity, component.user()) {
             text.extend(grants.iter().map(|grant| render(&user, grant)));

@@ -10,6 +10,7 @@ mod facts;
 mod link;
 mod probes;
 mod rules;
+mod sites;
 
 use std::fmt;
 

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 
 mod arguments;
+mod home;
 mod upstream;
 
 /// A cluster from a few lines: nodes as (name, rest of the node), pods as (name, node, rest of the pod).

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use super::node_link::HomeRule;
 use super::taint_toleration::has_untolerated;
 use super::{Cycle, Event, MAX_SCORE, Normalize, Plugin, Prepared, Reasons, Scorer, Verdict};
 use crate::node_info::NodeInfo;
@@ -32,6 +33,8 @@ struct SpreadRules<'a> {
     all: Vec<SpreadRule<'a>>,
     /// Nodes that lack one of the labels are left out for all constraints.
     strict: bool,
+    /// The remote nodes that it excludes are left out too, or an empty site would stop the pods at home.
+    home: Option<HomeRule<'a>>,
 }
 
 #[derive(Clone, Copy)]
@@ -75,8 +78,12 @@ impl<'a> SpreadRules<'a> {
             .filter(|each| each.hard == hard)
             .map(rule)
             .collect();
-        let strict = given.is_some();
-        (!all.is_empty()).then_some(Self { cycle, all, strict })
+        (!all.is_empty()).then(|| Self {
+            cycle,
+            all,
+            strict: given.is_some(),
+            home: hard.then(|| HomeRule::in_force(cycle)).flatten(),
+        })
     }
 
     fn cover(&self, place: usize) -> bool {
@@ -90,7 +97,9 @@ impl<'a> SpreadRules<'a> {
     /// Whether the pods of the node at this index count for the constraint.
     fn count(&self, rule: SpreadRule<'_>, place: usize) -> bool {
         let node = &self.cycle.snapshot.nodes()[place];
-        self.cover(place) && counts_node(self.cycle.pod, node, rule.constraint)
+        self.cover(place)
+            && counts_node(self.cycle.pod, node, rule.constraint)
+            && !self.home.as_ref().is_some_and(|home| home.excludes(node))
     }
 
     /// Node indexes and counts of the pods that the constraint selects; an index may repeat.

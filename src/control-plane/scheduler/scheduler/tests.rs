@@ -12,6 +12,7 @@ use super::*;
 
 mod devices;
 mod features;
+mod home;
 
 /// A scheduler on a server in memory.
 struct World {
@@ -23,7 +24,11 @@ struct World {
 
 impl World {
     fn start() -> Self {
-        let (server, shutdown) = (FakeServer::new(), Shutdown::new());
+        Self::start_on(FakeServer::new())
+    }
+
+    fn start_on(server: FakeServer) -> Self {
+        let shutdown = Shutdown::new();
         let client = server.client();
         let informers = Informers::new(client.clone(), shutdown.clone());
         let metrics = Arc::new(Metrics::default());

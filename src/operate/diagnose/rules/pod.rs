@@ -25,6 +25,7 @@ const RESTART_SECONDS: i64 = 3600;
 
 pub(super) const RULES: &[Rule] = &[
     (Layer::None, |reader, pod| Ok(reader.apply(RUNNING, pod))),
+    (Layer::Scheduler, scheduling::misplaced),
     (Layer::Policy, policy::dns_denied),
     (Layer::Policy, logs::blocked_dependency),
     (Layer::Dns, dns::for_pod),

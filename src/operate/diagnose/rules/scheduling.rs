@@ -1,10 +1,10 @@
-//! A Pod without a node.
+//! A Pod without a node, or on the wrong one.
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 use sampan_api::Quantity;
 use sampan_api::node_features::NodeFeatures;
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
-use sampan_scheduler::plugins::tolerates;
+use sampan_scheduler::{home::MISPLACED_CONDITION, plugins::tolerates};
 use serde::Deserialize as _;
 use serde_json::Value;
 
@@ -58,9 +58,8 @@ pub(super) fn unschedulable(reader: &Reader<'_>, pod: &Value) -> Outcome {
     if !gates.is_empty() {
         let gates = join(gates.iter().map(|gate| gate.text("name")));
         let cause = format!("Pod {name} is held back by the scheduling gate {gates}");
-        return Ok(Some(
-            Finding::new(Layer::Scheduler, cause, describe).condition(Some(condition)),
-        ));
+        let finding = Finding::new(Layer::Scheduler, cause, describe);
+        return Ok(Some(finding.condition(Some(condition))));
     }
     // Its last message may be out of date.
     if let Ok(Some(finding)) = cluster::stopped(reader, cluster::SCHEDULER) {
@@ -131,6 +130,18 @@ pub(super) fn not_processed(reader: &Reader<'_>, pod: &Value) -> Outcome {
     ))))
 }
 
+pub(super) fn misplaced(_: &Reader<'_>, pod: &Value) -> Outcome {
+    Ok(pod.holds(MISPLACED_CONDITION).map(|condition| {
+        let (name, node) = (pod.name(), pod.text("spec.nodeName"));
+        let cause = format!(
+            "Pod {name} is on the remote node {node} by accident, and home cannot reach it there"
+        );
+        let next = kubectl("delete", Kind::Pod, pod) + "   # its replacement starts at home";
+        let finding = Finding::new(Layer::Scheduler, cause, next);
+        finding.condition(Some(condition)).warning()
+    }))
+}
+
 fn amount(list: &Value, resource: &str) -> Option<Quantity> {
     list[resource].as_str()?.parse().ok()
 }
@@ -163,26 +174,19 @@ fn requests(pod: &Value, nodes: &[Value], resource: &str) -> Option<String> {
 pub(super) fn taints(pod: &Value, nodes: &[Value]) -> String {
     let tolerations =
         Vec::<Toleration>::deserialize(pod.at("spec.tolerations")).unwrap_or_default();
-    let is_tolerated = |taint: &Value| {
-        Taint::deserialize(taint).is_ok_and(|taint| tolerates(&tolerations, &taint))
+    let repels = |taint: &&Value| {
+        taint["effect"] != "PreferNoSchedule"
+            && !Taint::deserialize(*taint).is_ok_and(|taint| tolerates(&tolerations, &taint))
     };
-    let all = nodes.iter().flat_map(|node| {
-        node.list("spec.taints")
-            .iter()
-            .map(move |taint| (node, taint))
-    });
-    let all: Vec<String> = all
-        .filter(|(_, taint)| taint["effect"] != "PreferNoSchedule" && !is_tolerated(taint))
-        .map(|(node, taint)| {
+    let mut all = Vec::new();
+    for node in nodes {
+        for taint in node.list("spec.taints").iter().filter(repels) {
             let value = taint["value"].as_str().map(|value| format!("={value}"));
-            let (key, effect) = (taint.text("key"), taint.text("effect"));
-            format!(
-                "{key}{}:{effect} on {}",
-                value.unwrap_or_default(),
-                node.name()
-            )
-        })
-        .collect();
+            let name = taint.text("key").to_owned() + &value.unwrap_or_default();
+            let effect = taint.text("effect");
+            all.push(format!("{name}:{effect} on {}", node.name()));
+        }
+    }
     match all.is_empty() {
         true => String::new(),
         false => format!("it does not tolerate {}", join(all)),
@@ -253,15 +257,10 @@ fn host_ports(reader: &Reader<'_>, pod: &Value) -> String {
             && ports(other).iter().any(|port| own.contains(port))
     };
     let holders = reader.list_detail(Kind::Pod, "").iter().filter(holds);
-    let holders: Vec<String> = holders
-        .map(|one| format!("{}/{}", one.namespace(), one.name()))
-        .collect();
-    match holders.is_empty() {
-        true => format!("another Pod holds its hostPort {}", join(&own)),
-        false => format!(
-            "another Pod holds its hostPort {} ({})",
-            join(&own),
-            join(holders)
-        ),
+    let name = |other: &Value| format!("{}/{}", other.namespace(), other.name());
+    let cause = format!("another Pod holds its hostPort {}", join(&own));
+    match Vec::from_iter(holders.map(name)) {
+        names if names.is_empty() => cause,
+        names => format!("{cause} ({})", join(names)),
     }
 }

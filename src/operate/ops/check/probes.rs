@@ -17,7 +17,7 @@ use sampan_util::{Backoff, task};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::facts;
+use super::{facts, sites};
 use crate::IsDisabled;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -97,6 +97,8 @@ pub struct ProbeSchedule {
     /// The numbers of bad results in a row.
     node_failures: u32,
     resolver_failures: u32,
+    /// The remote nodes at the last probe. A new one is probed at once.
+    remote_nodes: Vec<String>,
 }
 
 /// How long a result lasts that follows this many bad ones, itself included.
@@ -121,12 +123,21 @@ fn count_failure(failures: &mut u32, has_failed: bool) -> u32 {
 }
 
 impl ProbeSchedule {
+    /// The names of the remote nodes that answered the last probe of this node at home.
+    pub fn reached_remote_nodes(&self) -> Vec<&str> {
+        let probes = self.latest.nodes.as_deref().unwrap_or_default();
+        sites::answering(&self.remote_nodes, probes)
+    }
+
     pub async fn refresh(&mut self, settings: &Settings, is_disabled: IsDisabled<'_>) -> Probes {
         self.latest.is_scheduled = true;
         let now = Instant::now();
         let is_due = |at: Option<Instant>| at.is_none_or(|at| at <= now);
-        if is_due(self.nodes_due) {
+        let remote_nodes = sites::callable_nodes(settings);
+        if is_due(self.nodes_due) || remote_nodes != self.remote_nodes {
             self.latest.nodes = nodes(settings, is_disabled).await;
+            let has_probed = self.latest.nodes.is_some();
+            self.remote_nodes = if has_probed { remote_nodes } else { Vec::new() };
             let failed = self
                 .latest
                 .nodes

@@ -1,0 +1,83 @@
+//! Records which workloads have run at home, for the scheduler after a restart, and names the Pods that are at a remote
+//! site by accident. Both wait for the cluster's first remote node.
+
+mod misplaced;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, Pod};
+use sampan_api::link;
+use sampan_client::{Change, Error, Lister, ObjectKey, Queue, site};
+use sampan_scheduler::home::{HomeWorkload, WorkloadId};
+use sampan_util::Backoff;
+use serde_json::{Value, json};
+
+use crate::controller::Cluster;
+use crate::resources::{CustomResource, modify};
+use crate::workload;
+
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(300));
+
+impl CustomResource for HomeWorkload {
+    fn properties() -> Value {
+        json!({"node": {"type": "string"}})
+    }
+}
+
+pub(crate) async fn run(cluster: &Cluster) {
+    let has_sites = |nodes: &Lister<Node>| !remote_nodes(nodes).is_empty();
+    cluster.nodes.wait_until(has_sites).await;
+    tokio::join!(record_all(cluster), misplaced::run(cluster));
+}
+
+fn remote_nodes(nodes: &Lister<Node>) -> Vec<Arc<Node>> {
+    let mut labelled = nodes.select(None, |labels| labels.get(link::LABEL).is_some());
+    labelled.retain(|node| site::is_remote(node));
+    labelled
+}
+
+async fn record_all(cluster: &Cluster) {
+    let queue = Queue::with_backoff(RETRY);
+    let bound = queue.clone();
+    cluster.pods.on_change(move |change| {
+        if let Change::Applied { old, new } = change
+            && workload::node_of(new) != old.as_deref().map_or("", workload::node_of)
+            && WorkloadId::of_pod(&new.metadata).is_some()
+        {
+            bound.add(ObjectKey::of(&new.metadata));
+        }
+    });
+
+    while let Some(key) = queue.next().await {
+        match record(cluster, cluster.pods.get_key(&key)).await {
+            Ok(()) => queue.forget(&key),
+            Err(error) => {
+                if queue.failures(&key) > 4 {
+                    tracing::warn!(pod = %key, %error, "cannot record that a workload runs at home; retrying");
+                }
+                queue.add_rate_limited(key.clone());
+            }
+        }
+        queue.done(&key);
+    }
+}
+
+/// Writes once for each workload, unless the recorded node is no longer at home.
+async fn record(cluster: &Cluster, pod: Option<Arc<Pod>>) -> Result<(), Error> {
+    let is_home = |name: &str| {
+        let node = cluster.nodes.get(None, name);
+        node.is_some_and(|node| !site::is_remote(&node))
+    };
+    if let Some(pod) = pod.filter(|pod| is_home(workload::node_of(pod)))
+        && let Some(metadata) = workload::record_metadata(&cluster.client, &pod).await?
+    {
+        let set_node = |record: &mut HomeWorkload| {
+            if !is_home(&record.node) {
+                workload::node_of(&pod).clone_into(&mut record.node);
+            }
+        };
+        modify(&cluster.client, metadata, set_node).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,238 @@
+//! Gives a condition and a Warning to each Pod that is at a remote site by accident. It moves none.
+//!
+//! That is a Pod which home cannot reach, which does not ask for its site, and whose replacement would start at home.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_client::{Change, Client, Error, Patch, nodes, site, unless_gone};
+use sampan_kubelet::pod;
+use sampan_scheduler::Configuration;
+use sampan_scheduler::decide::{self, Request};
+use sampan_scheduler::home::MISPLACED_CONDITION;
+use sampan_scheduler::node_info::NodeInfo;
+use sampan_scheduler::plugins::HomeRule;
+use sampan_scheduler::pod_info::PodInfo;
+use sampan_scheduler::snapshot::Snapshot;
+use serde_json::json;
+use tokio::sync::Notify;
+
+use crate::controller::Cluster;
+use crate::resources::find;
+use crate::{plan, workload};
+
+/// Bounds the cost of constant changes, and is the pause after an error.
+const SETTLE: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(cluster: &Cluster) {
+    let changed = Arc::new(Notify::new());
+    let of_pods = Arc::clone(&changed);
+    cluster.pods.on_change(move |change| {
+        let seat = |pod: &Pod| (workload::node_of(pod).to_owned(), is_live(pod));
+        if differs(change, |old, new| seat(old) != seat(new)) {
+            of_pods.notify_one();
+        }
+    });
+    let of_nodes = Arc::clone(&changed);
+    cluster.nodes.on_change(move |change| {
+        let matters =
+            |old: &Node, new: &Node| NodeInfo::new(old).schedules_differently(&NodeInfo::new(new));
+        if differs(change, matters) {
+            of_nodes.notify_one();
+        }
+    });
+
+    loop {
+        changed.notified().await;
+        tokio::time::sleep(SETTLE).await;
+        if let Err(error) = round(cluster).await {
+            tracing::warn!(%error, "cannot check which Pods are at a remote site by accident; retrying");
+            changed.notify_one();
+        }
+    }
+}
+
+/// Whether the object has come or gone, or has changed in a way that matters.
+fn differs<K: sampan_client::Resource>(
+    change: &Change<K>,
+    matters: impl Fn(&K, &K) -> bool,
+) -> bool {
+    match change {
+        Change::Applied { old, new } => old.as_ref().is_none_or(|old| matters(old, new)),
+        Change::Deleted(_) => true,
+    }
+}
+
+fn is_live(pod: &Pod) -> bool {
+    !pod::is_being_deleted(pod) && !pod::is_terminal_phase(pod::phase(pod))
+}
+
+fn is_marked(pod: &Pod) -> bool {
+    let conditions = pod.status.iter().flat_map(|status| &status.conditions);
+    conditions
+        .flatten()
+        .any(|condition| condition.type_ == MISPLACED_CONDITION && condition.status == "True")
+}
+
+async fn round(cluster: &Cluster) -> Result<(), Error> {
+    // A node that is down cannot be probed, so its Pods keep what they have. The Pod of a Job ends by itself.
+    let is_candidate = |pod: &Arc<Pod>| {
+        let owner = workload::controller_of(&pod.metadata);
+        let node = cluster.nodes.get(None, workload::node_of(pod));
+        is_live(pod)
+            && owner.is_some_and(|owner| ["ReplicaSet", "StatefulSet"].contains(&&*owner.kind))
+            && node.is_some_and(|node| {
+                nodes::is_ready(&node) && (site::is_remote(&node) || is_marked(pod))
+            })
+    };
+    let mut pods = cluster.pods.list(None);
+    pods.retain(is_candidate);
+    if pods.is_empty() {
+        return Ok(());
+    }
+    pods.sort_by_cached_key(|pod| pod::key(pod));
+
+    let mut snapshot = cluster.snapshot().await?;
+    for pod in pods {
+        add_volumes(&cluster.client, &pod, &mut snapshot).await?;
+        let original = snapshot.remove_pod(pod::uid(&pod));
+        let mut way_home = way_home(&pod, &snapshot, &cluster.settings.scheduler);
+        if way_home.is_some() && !is_left_to_scheduler(&cluster.client, &pod).await? {
+            way_home = None;
+        }
+
+        if way_home.is_some() != is_marked(&pod) {
+            mark(cluster, &pod, way_home.is_some()).await?;
+        }
+        // The next Pod needs capacity of its own at home.
+        if let Some((replacement, node)) = way_home {
+            snapshot.assume(Arc::new(replacement), node);
+        } else if let Some(original) = original {
+            snapshot.set_pod(original);
+        }
+    }
+    Ok(())
+}
+
+/// The replacement of a misplaced Pod, and the home node that it would get. The snapshot lacks the Pod itself.
+fn way_home(
+    pod: &Pod,
+    snapshot: &Snapshot,
+    scheduler: &Configuration,
+) -> Option<(PodInfo, Arc<str>)> {
+    let (replacement, profile) = plan::replacement_of(pod, scheduler)?;
+    let request = Request {
+        profile,
+        ..Request::new(&replacement, snapshot)
+    };
+    if !HomeRule::new(request.cycle())?.excludes(snapshot.node(workload::node_of(pod))?) {
+        return None;
+    }
+
+    let feasible = decide::search(&request).feasible;
+    let best = (!feasible.is_empty()).then(|| decide::choose(&request, &feasible, &[]))?;
+    let node = &snapshot.nodes()[best];
+    (!node.is_remote).then(|| (replacement, node.name.clone()))
+}
+
+async fn add_volumes(client: &Client, pod: &Pod, snapshot: &mut Snapshot) -> Result<(), Error> {
+    for name in Vec::from_iter(plan::claims_of_replica(pod)) {
+        let claim: Option<PersistentVolumeClaim> =
+            find(client, Some(pod::namespace(pod)), &name).await?;
+        let Some(claim) = claim else {
+            continue;
+        };
+        snapshot.volumes_mut().set_claim(&claim);
+
+        if let Some(bound) = claim.spec.and_then(|spec| spec.volume_name)
+            && let Some(volume) = find::<PersistentVolume>(client, None, &bound).await?
+        {
+            snapshot.volumes_mut().set_volume(&volume);
+        }
+    }
+    Ok(())
+}
+
+/// Whether the Pod's controller would create another Pod, without a `nodeName`.
+async fn is_left_to_scheduler(client: &Client, pod: &Pod) -> Result<bool, Error> {
+    let Some(owner) = workload::controller_of(&pod.metadata) else {
+        return Ok(false);
+    };
+    let namespace = Some(pod::namespace(pod));
+    let template = if owner.kind == "ReplicaSet" {
+        let set = find::<ReplicaSet>(client, namespace, &owner.name).await?;
+        set.and_then(|set| set.spec.template)
+    } else {
+        let set = find::<StatefulSet>(client, namespace, &owner.name).await?;
+        set.map(|set| set.spec.template)
+    };
+    let spec = template.and_then(|template| template.spec);
+    Ok(spec.is_some_and(|spec| spec.node_name.is_none_or(|name| name.is_empty())))
+}
+
+async fn mark(cluster: &Cluster, pod: &Pod, is_misplaced: bool) -> Result<(), Error> {
+    let namespace = pod::namespace(pod);
+    let name = pod::name(pod);
+    let message = format!(
+        "Home cannot reach the remote node {}, and the Pod does not ask for it. To bring it home, run: kubectl delete pod/{name} -n {namespace}",
+        workload::node_of(pod)
+    );
+    let condition = json!({
+        "type": MISPLACED_CONDITION,
+        "status": if is_misplaced { "True" } else { "False" },
+        "message": if is_misplaced { message.as_str() } else { "" },
+        "lastTransitionTime": Time(jiff::Timestamp::now()),
+    });
+    let patch = json!({"metadata": {"uid": pod::uid(pod)}, "status": {"conditions": [condition]}});
+    let patch = Patch::Strategic(patch);
+    let patched = cluster
+        .client
+        .patch_status::<Pod>(Some(namespace), name, &patch);
+    unless_gone(patched.await)?;
+
+    if is_misplaced {
+        cluster.recorder.warning(pod, MISPLACED_CONDITION, message);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use sampan_scheduler::home::REACHED_CONDITION;
+    use serde_json::{Value, from_value};
+
+    use super::*;
+
+    /// Where a Pod at the shed would go, given its node selector, and the home node's spec and conditions.
+    fn destination(selector: Value, spec: Value, conditions: Value) -> Option<String> {
+        let mut snapshot = Snapshot::default();
+        let status = json!({"allocatable": {"pods": "9"}, "conditions": conditions});
+        let home = json!({"metadata": {"name": "home"}, "spec": spec, "status": status});
+        let shed = json!({"metadata": {"name": "shed", "labels": {"sampan.io/link": "wan"}}, "status": status});
+        for node in [home, shed] {
+            snapshot.set_node(&from_value(node).unwrap());
+        }
+
+        let spec = json!({"nodeName": "shed", "nodeSelector": selector, "containers": []});
+        let pod = from_value(json!({"spec": spec})).unwrap();
+        let found = way_home(&pod, &snapshot, &Configuration::default());
+        found.map(|(_, node)| node.to_string())
+    }
+
+    #[test]
+    fn a_pod_is_misplaced_only_if_it_is_out_of_reach_unasked_and_would_come_home() {
+        let found = destination(json!({}), json!({}), json!([]));
+        assert_eq!(found.as_deref(), Some("home"));
+
+        let reached = json!([{"type": REACHED_CONDITION, "status": "True", "message": "shed"}]);
+        assert_eq!(destination(json!({}), json!({}), reached), None);
+        let selector = json!({"sampan.io/link": "wan"});
+        assert_eq!(destination(selector, json!({}), json!([])), None);
+        let cordoned = json!({"unschedulable": true});
+        assert_eq!(destination(json!({}), cordoned, json!([])), None);
+    }
+}

@@ -122,6 +122,13 @@ impl Compiler<'_> {
         if certificate.not_after < now {
             self.warn(invalid("has a certificate that has expired".to_owned()));
         }
+        // The loser of a conflict must not choose the winner's certificate.
+        let latest = self.out.findings.iter().rev();
+        let mut own = latest.take_while(|finding| finding.source == self.source);
+        let has_lost = own.any(|finding| finding.problem.is_conflict());
+        let is_own = |host: &&String| !has_lost || self.out.table.serves(&self.source, host);
+        let own_hosts = Vec::from_iter(hosts.iter().filter(is_own));
+
         let all = &mut self.out.table.certificates;
         for name in &certificate.names {
             let held = all
@@ -131,7 +138,7 @@ impl Compiler<'_> {
                 *held = Arc::clone(&certificate);
             }
         }
-        for host in hosts {
+        for host in own_hosts {
             all.named
                 .get_or_insert_with(host, || Arc::clone(&certificate));
         }

@@ -56,6 +56,8 @@ pub(crate) struct Compiled {
     pub(crate) secrets: BTreeSet<ObjectKey>,
     /// The same Secrets, by the source that asked.
     pub(crate) secrets_by_source: BTreeMap<Source, BTreeSet<ObjectKey>>,
+    /// For each source's Secrets of another namespace: the object there that names them.
+    pub(crate) secret_lenders: BTreeMap<Source, BTreeMap<ObjectKey, Source>>,
     /// The address that the user wants from the pool, or `none`.
     pub(crate) address: Option<String>,
     pub(crate) entry_points: EntryPoints,
@@ -75,6 +77,7 @@ pub(crate) fn compile(
         chart: Rc::default(),
         source: Source::default(),
         namespace: String::new(),
+        references: Vec::new(),
         all_closed: None,
         lists: BTreeMap::new(),
         reported: BTreeSet::new(),
@@ -110,6 +113,8 @@ pub(crate) struct Compiler<'a> {
     pub(crate) source: Source,
     /// Where names are looked up: the source's namespace, or that of an object that it refers to.
     pub(crate) namespace: String,
+    /// The objects through which the source has led to what is being read, the outermost first.
+    references: Vec<Source>,
     /// Why no route may be served.
     pub(crate) all_closed: Option<Problem>,
     lists: BTreeMap<Kind, Rc<[Arc<CustomObject>]>>,
@@ -145,7 +150,9 @@ impl Compiler<'_> {
         read: impl FnOnce(&mut Self) -> Result<T, Problem>,
     ) -> Result<T, Problem> {
         let outer = std::mem::replace(&mut self.namespace, object.key.namespace.clone());
+        self.references.push(object.clone());
         let result = read(self);
+        self.references.pop();
         self.namespace = outer;
         result.map_err(|problem| problem.within(object))
     }
@@ -225,6 +232,15 @@ impl Compiler<'_> {
         Rc::clone(self.lists.entry(kind).or_insert_with(sorted))
     }
 
+    /// The object of another namespace that is being read. `None` also for what the HelmChartConfig puts in front of
+    /// every route, since no route chose that.
+    fn lender(&self) -> Option<Source> {
+        let is_imposed = self.references.first() == self.chart.source.as_ref();
+        let is_foreign = |object: &&Source| object.key.namespace != self.source.key.namespace;
+        let innermost = self.references.last().filter(|_| !is_imposed);
+        innermost.filter(is_foreign).cloned()
+    }
+
     pub(crate) fn secret(&mut self, name: &str) -> Result<Arc<Secret>, Problem> {
         let missing = || Problem::NoSecret(name.to_owned());
         if !is_name(name) {
@@ -236,6 +252,10 @@ impl Compiler<'_> {
             return Err(Problem::Secret(name.to_owned(), why.to_owned()));
         }
         let loaded = self.objects.secret(&key);
+        if let Some(lender) = self.lender() {
+            let lenders = self.out.secret_lenders.entry(self.source.clone());
+            lenders.or_default().insert(key.clone(), lender);
+        }
         let source = self.source.clone();
         let of_source = self.out.secrets_by_source.entry(source).or_default();
         of_source.insert(key.clone());

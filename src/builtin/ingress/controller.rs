@@ -1,13 +1,15 @@
 //! The cluster-wide controller: grants the nodes their Secrets, maintains the pool address, and
 //! writes the status of Ingresses and Gateways.
 
+pub(crate) mod claims;
 pub(crate) mod endpoints;
 pub(crate) mod entry_services;
 pub(crate) mod gateways;
-mod grants;
+pub(crate) mod grants;
 mod hand_over;
 pub(crate) mod pool;
-mod requests;
+mod quota;
+pub(crate) mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,11 +23,13 @@ use sampan_client::{
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
+use self::claims::Claims;
 use crate::class::{Classes, Dialect};
 use crate::compile::{Compiled, RetainedState, compile};
 use crate::events::Events;
 use crate::metrics::Metrics;
 use crate::objects::Kind;
+use crate::problem::Finding;
 use crate::secrets::Secrets;
 use crate::sources::gateway::Report;
 use crate::watches::{LoadResult, Watches};
@@ -112,25 +116,24 @@ impl Reconcile for Controller {
             LoadResult::Ready(snapshot) => snapshot,
         };
         snapshot.secrets = self.secrets.clone();
+        let all = api.follow::<Node>(|_| true).await.list(None);
+        let compiled = compile(&*snapshot, &self.retained, &Metrics::default());
+        let claims = Claims::new(&compiled, snapshot.metadata());
+        let plan = grants::plan(&compiled, &claims, &all);
+        let (requested, refused) = requests::admit(&compiled.hosts.requests, &claims);
         let Compiled {
             retained,
             served,
-            mut secrets,
-            mut secrets_by_source,
+            mut findings,
             address,
             entry_points,
             gateways: report,
-            hosts,
+            mut hosts,
             ..
-        } = compile(&*snapshot, &self.retained, &Metrics::default());
+        } = compiled;
         self.retained = retained;
-        secrets.retain(|_| !served.is_empty());
-        grants::assign_host_secrets(&mut secrets_by_source, &served, &hosts.requests);
-        let users = grants::users(&secrets_by_source, snapshot.metadata());
-        let rules = grants::rules(secrets, &users);
-        let granted = grants::update(&rules, api).await;
-        let all = api.follow::<Node>(|_| true).await.list(None);
-        let withheld = grants::warnings(&users, &rules, &all);
+        hosts.requests = requested;
+        let granted = grants::update(&plan.rules, api).await;
         let listens = |node: &Node| {
             nodes::annotation(&node.metadata, PORTS_ANNOTATION)
                 .is_some_and(|ports| !ports.is_empty())
@@ -165,8 +168,10 @@ impl Reconcile for Controller {
         )
         .await;
         let warnings = entry_services::warnings(&entry_points);
+        let warnings = warnings.filter(|_| !has_addresses);
+        findings.retain(is_about_unused_setting);
         self.events
-            .update(&[], warnings.filter(|_| !has_addresses).chain(withheld));
+            .update(&findings, warnings.chain(plan.warnings).chain(refused));
         let pooled = pool::update(&wish, &ready, &snapshot.services, api).await;
         let addresses = pooled
             .as_ref()
@@ -226,6 +231,11 @@ impl Controller {
         }
         gateways::update(report, cluster, &mut self.watches, api).await
     }
+}
+
+/// Whether the nodes may be unable to report this, since they get only the settings that they use.
+fn is_about_unused_setting(finding: &Finding) -> bool {
+    !finding.closes && ["ConfigMap", Kind::HelmChartConfig.name()].contains(&finding.source.kind)
 }
 
 fn addresses_of(all: &[Arc<Node>]) -> Vec<String> {

@@ -68,8 +68,11 @@ pub(crate) async fn follow_settings(api: &Reconciler) -> IssuerSettings {
     let object = lister.await.get(namespace, name);
     let data = object.and_then(|object| object.data.clone());
     let data = serde_json::Value::from_iter(data.unwrap_or_default());
-    let document = Document::new(&data);
-    let root = document.root();
+    issuer_settings(Document::new(&data).root())
+}
+
+/// The issuer's part of the ingress's ConfigMap. Mistakes are not reported.
+pub(crate) fn issuer_settings(root: Field<'_>) -> IssuerSettings {
     IssuerSettings {
         is_home_ca_off: matches!(root.get("homeCA").switch(), Ok(Some(false))),
         acme: acme_settings(root).unwrap_or_default(),
@@ -202,11 +205,11 @@ impl Compiler<'_> {
     }
 
     fn shared_certificate(&mut self, name: &str) -> Option<Arc<Certificate>> {
-        let namespace = std::mem::replace(&mut self.namespace, issuing::NAMESPACE.to_owned());
+        let issuer = Source::new("v1", "ConfigMap", &self.objects.issued()?.metadata);
         let requests = std::mem::take(&mut self.out.hosts.requests);
-        let certificate = self.certificate(name, &[]);
-        (self.namespace, self.out.hosts.requests) = (namespace, requests);
-        certificate
+        let certificate = self.inside(&issuer, |compiler| Ok(compiler.certificate(name, &[])));
+        self.out.hosts.requests = requests;
+        certificate.ok().flatten()
     }
 
     /// The shared certificate that takes the place of a missing Secret.

@@ -29,6 +29,7 @@ mod matcher;
 mod mdns;
 pub mod metrics;
 pub mod node;
+pub mod node_view;
 mod objects;
 mod path;
 mod pattern;

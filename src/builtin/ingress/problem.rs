@@ -114,6 +114,11 @@ impl Problem {
         Self::Within(object.to_string(), Box::new(self))
     }
 
+    /// Whether another route takes requests that this one claims.
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(self.cause(), Self::Conflict(..) | Self::Shadowed(..))
+    }
+
     /// Without the objects that lead to it.
     pub fn cause(&self) -> &Self {
         match self {

@@ -160,6 +160,13 @@ impl<T> ByHost<T> {
         }
     }
 
+    /// Each host as a rule writes it, but a wildcard without its star.
+    fn iter(&self) -> impl Iterator<Item = (&str, &T)> {
+        let named = self.names.iter().chain(&self.wildcards);
+        let named = named.map(|(host, value)| (host.as_str(), value));
+        named.chain(self.any.iter().map(|value| ("", value)))
+    }
+
     /// What applies to this host and not to all, the more specific first.
     pub(crate) fn specific(&self, host: &str) -> impl Iterator<Item = &T> + use<'_, T> {
         let dot = host.bytes().position(|byte| byte == b'.');
@@ -243,6 +250,36 @@ impl Table {
                 && !other.may_lose
         });
         takes_all.map(|other| other.origin.source.clone())
+    }
+
+    /// Whether the route gets ordinary requests: challenges and fallbacks do not count.
+    fn is_serving(&self, listener: Listener, host: &str, route: &Route) -> bool {
+        !route.may_lose
+            && route.precedence.tier != Tier::Challenge
+            && self.shadowing(listener, host, route).is_none()
+    }
+
+    /// Whether an Ingress or IngressRoute gets requests by a rule for exactly this host.
+    pub(crate) fn serves(&self, source: &Source, host: &str) -> bool {
+        self.routes.iter().any(|(listener, hosts)| {
+            let mut routes = hosts.names.get(host).into_iter().flatten();
+            routes.any(|route| {
+                route.origin.source == *source && self.is_serving(*listener, host, route)
+            })
+        })
+    }
+
+    /// Each host with each object that gets requests for it.
+    pub(crate) fn served_hosts(&self) -> Vec<(&str, &Source)> {
+        let mut all = Vec::from_iter(self.virtual_hosts.routes());
+        for (listener, hosts) in &self.routes {
+            for (host, routes) in hosts.iter() {
+                all.extend(routes.iter().map(|route| (*listener, host, &**route)));
+            }
+        }
+        all.retain(|(listener, host, route)| self.is_serving(*listener, host, route));
+        let served = all.into_iter();
+        Vec::from_iter(served.map(|(_, host, route)| (host, &route.origin.source)))
     }
 
     /// 2 if one of the routes that `is_meant` names this host, 1 if one has a wildcard for it, else 0.

@@ -20,10 +20,16 @@ pub(crate) async fn grants<K: Resource>(api: &Reconciler) -> Lister<K> {
     api.follow_with(None, ours, |_| true).await
 }
 
-fn is_granted(role: &Role, secret: &str) -> bool {
-    let rules = role.rules.iter().flatten();
-    let mut names = rules.flat_map(|rule| rule.resource_names.iter().flatten());
-    names.any(|name| name == secret)
+/// The Secrets that the nodes on the LAN may read. Routes may name many more.
+fn granted(roles: &[Arc<Role>]) -> BTreeSet<ObjectKey> {
+    let mut granted = BTreeSet::new();
+    for role in roles {
+        let namespace = role.metadata.namespace.as_deref().unwrap_or_default();
+        let rules = role.rules.iter().flatten();
+        let names = rules.flat_map(|rule| rule.resource_names.iter().flatten());
+        granted.extend(names.map(|name| ObjectKey::new(namespace, name)));
+    }
+    granted
 }
 
 /// Those of the Secrets that the API server lets this node read.
@@ -36,10 +42,12 @@ pub(crate) async fn allowed_on(
         return secrets;
     }
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    let roles = grants::<Role>(api).await;
+    let roles = grants::<Role>(api).await.list(None);
+    let granted = granted(&roles);
     secrets.retain(|key| {
-        let role = roles.get(key.namespace(), NODE_USER);
-        role.is_some_and(|role| site::secrets::is_granted(&role, name, &key.name))
+        let is_own = |role: &&Arc<Role>| role.metadata.namespace.as_deref() == key.namespace();
+        let mut own = roles.iter().filter(is_own);
+        granted.contains(key) && own.any(|role| site::secrets::is_granted(role, name, &key.name))
     });
     secrets
 }
@@ -58,13 +66,13 @@ impl Secrets {
         for (_, (_, watching)) in self.0.extract_if(.., |key, _| !wanted.contains(key)) {
             watching.trigger();
         }
+        let mut on_lan = BTreeSet::new();
+        if wanted.len() > self.0.len() {
+            on_lan = granted(&grants::<Role>(api).await.list(None));
+        }
         let mut loading = Vec::new();
         for key in wanted {
-            if self.0.contains_key(key) {
-                continue;
-            }
-            let role = grants::<Role>(api).await.get(key.namespace(), NODE_USER);
-            if role.is_some_and(|role| is_granted(&role, &key.name)) {
+            if on_lan.contains(key) && !self.0.contains_key(key) {
                 let watching = stop.child();
                 let by_name = ListParams::fields(format!("metadata.name={}", key.name));
                 let informers = Informers::new(api.client.clone(), watching.clone());

@@ -9,10 +9,12 @@ mod access;
 mod dialects;
 mod entry_points;
 mod gateway;
+mod grants;
 mod grpc;
 mod hosts;
 mod limits;
 mod logins;
+mod node_view;
 mod routing;
 mod streams;
 mod traffic;
@@ -213,7 +215,12 @@ impl Cluster {
         };
         let proxy = Proxy::new(Arc::default(), Arc::new(|_| Ok(None)), budget);
         let compiled = compile(&cluster, &RetainedState::default(), &proxy.metrics);
-        proxy.replace(compiled.table);
+        // The routes are those of an agent, which gets only the settings that it uses.
+        let of_agent = Self {
+            objects: objects.iter().map(node_view::reduced).collect(),
+            ..cluster
+        };
+        proxy.replace(compile(&of_agent, &compiled.retained, &proxy.metrics).table);
         (
             proxy,
             compiled.findings.iter().map(ToString::to_string).collect(),

@@ -83,6 +83,14 @@ impl VirtualHosts {
         self.0.keys()
     }
 
+    /// Every route, with its listener and hostname.
+    pub(crate) fn routes(&self) -> impl Iterator<Item = (Listener, &str, &Route)> {
+        self.0.iter().flat_map(|(listener, hosts)| {
+            let routes = hosts.iter().flat_map(|host| &host.routes);
+            routes.map(|(hostname, _, route)| (*listener, hostname.as_str(), &**route))
+        })
+    }
+
     /// Creates it unless it exists, which it may do in another mode.
     pub(crate) fn entry(
         &mut self,

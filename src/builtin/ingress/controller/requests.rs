@@ -1,5 +1,6 @@
 //! Publishes the hosts that are served over TLS, for the issuer.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
@@ -7,9 +8,64 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::{Client, DeleteOptions, Error, Patch, Reconciler, nodes};
 use serde_json::json;
 
+use super::claims::Claims;
+use super::quota::{self, Demand};
 use super::unless_gone;
+use crate::events::Warning;
 use crate::hosts::{self, Hosts};
 use crate::issuing::{ADOPTED_PREFIX, NAME, NAMESPACE, REQUESTS, Request, Requests};
+use crate::problem::Source;
+
+/// What the requests and the issuer's results for them may take of the ConfigMap's 1 MiB.
+const MAX_BYTES: usize = 768 << 10;
+/// The issuer's status of a host, without the names in it.
+const STATUS_OVERHEAD: usize = 450;
+
+/// An estimate of the bytes of a request and of its results, which repeat each host and the route.
+fn bytes(request: &Request) -> usize {
+    let references = json!([request.route, request.secret]).to_string().len();
+    let of_host = |host: &String| STATUS_OVERHEAD + references + 4 * host.len();
+    2 * references + request.hosts.iter().map(of_host).sum::<usize>()
+}
+
+/// The requests that go to the issuer, and a Warning for those that do not fit. Pure.
+///
+/// A route gets no certificate for a host that it lost to another namespace: the issuer would use that for the winner too.
+pub(crate) fn admit(
+    all: &BTreeSet<Request>,
+    claims: &Claims<'_>,
+) -> (BTreeSet<Request>, Vec<Warning>) {
+    let mut demands = Vec::new();
+    for request in all {
+        let namespace = request.route.namespace.as_str();
+        let mut own = request.clone();
+        if let Some(route) = claims.route(request) {
+            own.hosts.retain(|host| {
+                let owner = claims.owner(host);
+                !claims.has_lost(route, host)
+                    || owner.is_none_or(|owner| owner.key.namespace == namespace)
+            });
+        }
+        // Without hosts, it would ask for a default certificate.
+        if own.hosts.is_empty() && !request.hosts.is_empty() {
+            continue;
+        }
+        demands.push(Demand {
+            namespace,
+            cost: bytes(&own),
+            item: own,
+        });
+    }
+
+    let (admitted, refused) = quota::admit(demands, MAX_BYTES);
+    let message = "no certificate is issued or checked for some of its hosts: all routes together may have about 800 hosts with TLS, and this namespace has used its share";
+    let routes = BTreeSet::from_iter(refused.iter().filter_map(|request| claims.route(request)));
+    let warning = |route: &Source| (route.clone(), "LimitExceeded", message.to_owned());
+    (
+        admitted.into_iter().collect(),
+        routes.into_iter().map(warning).collect(),
+    )
+}
 
 fn asks_cert_manager(metadata: &ObjectMeta) -> bool {
     let mut annotations = metadata.annotations.iter().flatten();

@@ -1,6 +1,7 @@
 //! The HelmChartConfig `traefik`, in which k3s users configure their ingress: values of Traefik's chart, and its arguments.
 
 mod ports;
+mod used;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,6 +16,7 @@ use crate::fields::{Document, Field};
 use crate::objects::Kind;
 use crate::problem::{Problem, Source};
 use crate::settings::NAMESPACE;
+pub(crate) use used::used_spec;
 
 pub(crate) const NAME: &str = "traefik";
 const ARGUMENT_LISTS: [&str; 2] = ["additionalArguments", "globalArguments"];
@@ -37,7 +39,7 @@ const HARMLESS: &[&str] = &[
 
 #[derive(Default)]
 pub(crate) struct Chart {
-    pub(super) source: Option<Source>,
+    pub(crate) source: Option<Source>,
     /// Why no route that Traefik would have served may be served.
     pub(super) closed: Option<Problem>,
     pub(super) default_entry_points: Vec<String>,
@@ -96,11 +98,13 @@ fn merge(into: &mut Value, from: Value) {
     }
 }
 
+fn needs_secrets(spec: &Value) -> bool {
+    let secrets = spec["valuesSecrets"].as_array();
+    secrets.is_some_and(|list| !list.is_empty())
+}
+
 fn values(spec: &Value) -> Result<Value, Problem> {
-    if spec["valuesSecrets"]
-        .as_array()
-        .is_some_and(|list| !list.is_empty())
-    {
+    if needs_secrets(spec) {
         return Err(Problem::Restriction("valuesSecrets".to_owned()));
     }
     let text = spec["valuesContent"]
@@ -169,6 +173,7 @@ fn first<'a, const N: usize>(fields: [Field<'a>; N]) -> Field<'a> {
 }
 
 impl Chart {
+    /// A node gets only the paths that [`used`] lists.
     fn read(
         &mut self,
         values: Field<'_>,
@@ -248,6 +253,22 @@ fn is_bound(address: &Value) -> bool {
     address.as_str().is_some_and(|text| !text.starts_with(':'))
 }
 
+/// Whether this is the address of an entry point, and binds it. `path` is in lower case.
+fn is_bound_address(path: &str, value: &Value) -> bool {
+    let is_of_port = path.starts_with("ports.") || path.starts_with("entrypoints.");
+    is_of_port && path.ends_with(".address") && is_bound(value)
+}
+
+/// Whether a setting restricts no route by itself, whatever its name. `path` is in lower case.
+fn is_harmless(path: &str) -> bool {
+    let mut names = path.split('.');
+    match names.next() {
+        Some("extraobjects") => true,
+        Some("tlsoptions") => names.next() != Some("default"),
+        _ => HARMLESS.iter().any(|start| path.starts_with(start)),
+    }
+}
+
 fn check_unread(
     values: Field<'_>,
     arguments: Field<'_>,
@@ -263,13 +284,8 @@ fn check_unread(
                 .flatten();
             // What concerns another port closes only that one.
             let is_other_port = port.is_some_and(|name| !STANDARD_NAMES.contains(name));
-            let is_bound = port.is_some() && lower.ends_with(".address") && is_bound(value);
-            let is_named_option = words[0] == "tlsoptions" && words.get(1) != Some(&"default");
-            let is_harmless = is_other_port
-                || is_named_option
-                || words[0] == "extraobjects"
-                || HARMLESS.iter().any(|start| lower.starts_with(start));
-            if (is_bound || restricts(&lower, value)) && !is_harmless {
+            let may_close = is_bound_address(&lower, value) || restricts(&lower, value);
+            if may_close && !is_other_port && !is_harmless(&lower) {
                 return Err(Problem::Restriction(format!("{prefix}{path}")));
             }
             let shown = if port.is_some() || words[0] == "providers" {

@@ -157,18 +157,43 @@ fn apps_outlast_their_registry_and_their_machine() {
     a_running_request_outlasts_a_stop(&scene);
 }
 
+/// A kubeconfig with only the permissions that the manual lists for an import.
+fn importer_kubeconfig(scene: &Scene) -> PathBuf {
+    scene.server.apply(
+        "---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: importer}, rules: [
+  {nonResourceURLs: ['/sampan/v1/image-imports/*'], verbs: [post, put]},
+  {apiGroups: [''], resources: [nodes], verbs: [list]},
+  {apiGroups: [images.sampan.io], resources: [importedimages], verbs: ['*']}]}",
+    );
+    scene.kubectl("create serviceaccount importer");
+    scene.kubectl(
+        "create clusterrolebinding importer --clusterrole=importer --serviceaccount=default:importer",
+    );
+    let token = scene.kubectl("create token importer");
+
+    let path = scene.server.kubeconfig().with_file_name("importer");
+    std::fs::copy(scene.server.kubeconfig(), &path).unwrap();
+    let config = format!("config --kubeconfig={}", path.display());
+    scene.kubectl(&format!(
+        "{config} set-credentials importer --token={token}"
+    ));
+    scene.kubectl(&format!("{config} set-context --current --user=importer"));
+    path
+}
+
 fn an_import_serves_the_agent(scene: &Scene) {
-    let remote = format!("--kubeconfig={}", scene.server.kubeconfig().display());
+    let remote = format!("--kubeconfig={}", importer_kubeconfig(scene).display());
     let import = |version, option: &str| {
         let archive = scene.archive("r.test/own", version);
         scene
             .sampan(&format!("image import {option} - <{}", archive.display()))
             .unwrap()
     };
-    import("first", "");
+    assert!(import("first", &remote).starts_with("imported r.test/own:latest"));
     scene.deploy("own", "r.test/own", "RollingUpdate", json!({}));
     scene.serves("own", "b", "first");
-    assert!(import("second", &remote).starts_with("imported r.test/own:latest"));
+    assert!(import("second", "").starts_with("imported r.test/own:latest"));
     scene.kubectl("delete pod -l app=own");
     scene.serves("own", "b", "second");
 

@@ -172,6 +172,7 @@ fn a_site_serves_itself_and_is_not_confused_with_another() {
     server.apply(&deployment("news", json!({})));
     let pods = ["camera", "pump", "news"].map(|app| wait_for_readiness(server, app, "True"));
     assert_eq!(pods[2]["spec"]["nodeName"], "home");
+    home_apps_stay_at_home(&home);
 
     server.apply(FREEZE_POD_STATUS);
     shed.uplink.set_connected(false);
@@ -273,6 +274,47 @@ fn only_neighbours_get_routes(server: &Sampan, shed: &Node, van: &Node) {
             && !at_van.contains(&second);
         holds(is_right, at_shed + &at_van)
     });
+}
+
+/// While home is cordoned, its app waits for it. A new app starts in the shed, and is named once it could come home.
+fn home_apps_stay_at_home(home: &Node) {
+    let server = &home.sampan;
+    eventually("the app is recorded for the next scheduler", || {
+        let records = server.get("/apis/scheduling.sampan.io/v1/homeworkloads")?;
+        holds(records.contains(r#""name":"news""#), records)
+    });
+    run(&mut server.kubectl("cordon home"));
+    run(&mut server.kubectl("delete pod -l app=news"));
+    server.apply(&deployment("stray", json!({})));
+    eventually("the app says why it waits", || {
+        let status = the_pod(server, "news")?["status"].to_string();
+        holds(status.contains("2 node(s) were at a remote site"), status)
+    });
+    let stray = wait_for_readiness(server, "stray", "True");
+
+    run(&mut server.kubectl("uncordon home"));
+    let news = wait_for_readiness(server, "news", "True");
+    assert_eq!(news["spec"]["nodeName"], "home");
+
+    let name = stray["metadata"]["name"].as_str().unwrap();
+    let remedy = format!("delete pod/{name} -n default");
+    let why = format!(
+        "KUBECONFIG={} {} why deployment/stray || true",
+        server.kubeconfig().display(),
+        env!("CARGO_BIN_EXE_sampan")
+    );
+    eventually("the stray is named", || {
+        let shown = home.shell(&why)?;
+        let is_named = shown.contains("by accident") && shown.contains(&remedy);
+        holds(is_named, shown)
+    });
+    for app in ["camera", "pump"] {
+        let pod = the_pod(server, app).unwrap().to_string();
+        assert!(!pod.contains("MisplacedAtSite"), "{pod}");
+    }
+    run(&mut server.kubectl(&remedy));
+    let stray = wait_for_readiness(server, "stray", "True");
+    assert_eq!(stray["spec"]["nodeName"], "home");
 }
 
 /// Waits until a Pod that could run at home has been evicted from the shed, where it arrived later than the others.

@@ -368,6 +368,13 @@ fn kubectl(verb: &str, kind: Kind, object: &Value) -> String {
     format!("kubectl {verb} {}", Subject::of(kind, object).arguments())
 }
 
+impl Finding {
+    /// A finding whose next command describes the object.
+    fn about(layer: Layer, cause: String, kind: Kind, object: &Value) -> Self {
+        Self::new(layer, cause, kubectl("describe", kind, object))
+    }
+}
+
 /// An object that is deleted, and still there because of its finalizers.
 fn finalizers(kind: Kind, object: &Value) -> Outcome {
     let finalizers = object.list("metadata.finalizers");
@@ -379,7 +386,7 @@ fn finalizers(kind: Kind, object: &Value) -> Outcome {
         object.name(),
         join(finalizers.iter().map(plain))
     );
-    let finding = Finding::new(Layer::Controller, cause, kubectl("describe", kind, object));
+    let finding = Finding::about(Layer::Controller, cause, kind, object);
     let since = object.text("metadata.deletionTimestamp");
     let finding = finding.grace(QUICK_SECONDS);
     Ok(Some(finding.with(format!("deletionTimestamp: {since}"))))

@@ -88,7 +88,7 @@ impl World {
                 "spec": {"ingressClassName": "traefik", "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}},
                 "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
             }))
-            .with(Kind::Pod, "web", json!({
+            .pod(json!({
                 "metadata": {"labels": {"app": "web"}},
                 "spec": {"nodeName": "pi", "restartPolicy": "Always", "containers": [{"name": "main", "ports": [{"name": "http", "containerPort": 8080}]}]},
                 "status": {"phase": "Running", "conditions": ready, "containerStatuses": [running]},
@@ -105,14 +105,20 @@ impl World {
         self
     }
 
+    /// Patches the Pod `web`.
+    fn pod(self, patch: Value) -> Self {
+        self.with(Kind::Pod, "web", patch)
+    }
+
+    /// Makes this the only container of the Pod `web`.
+    fn running(self, container: Value) -> Self {
+        self.pod(json!({"spec": {"containers": [container]}}))
+    }
+
     fn container(self, status: Value) -> Self {
         let mut all = json!({"name": "main"});
         merge(&mut all, status);
-        self.with(
-            Kind::Pod,
-            "web",
-            json!({"status": {"containerStatuses": [all]}}),
-        )
+        self.pod(json!({"status": {"containerStatuses": [all]}}))
     }
 
     fn event(self, about: &str, age: i64, reason: &str, message: &str) -> Self {
@@ -217,6 +223,16 @@ impl World {
             finding.layer == layer && finding.cause.contains(words),
             "wanted {layer}: {words}\n{diagnosis}"
         );
+    }
+}
+
+fn log_query(pod: &str) -> Query {
+    Query::Log {
+        namespace: "shop".into(),
+        pod: pod.into(),
+        container: "main".into(),
+        previous: false,
+        lines: 10,
     }
 }
 
@@ -358,7 +374,7 @@ async fn old_events_explain_nothing() {
     let probed =
         json!({"spec": {"containers": [{"name": "main", "livenessProbe": {"periodSeconds": 1}}]}});
     for (age, layer) in [(1000, Layer::None), (20, Layer::Probe)] {
-        let world = World::healthy().with(Kind::Pod, "web", probed.clone());
+        let world = World::healthy().pod(probed.clone());
         let world = world.event(
             "Pod-web",
             age,
@@ -483,10 +499,7 @@ async fn a_connection_decides_about_a_port_and_the_declaration_only_without_one(
         world.expect("svc/web", declared, "").await;
         let other =
             json!({"spec": {"containers": [{"name": "main", "ports": [{"containerPort": 80}]}]}});
-        world
-            .with(Kind::Pod, "web", other)
-            .expect("svc/web", undeclared, "")
-            .await;
+        world.pod(other).expect("svc/web", undeclared, "").await;
     }
 }
 
@@ -628,13 +641,7 @@ async fn a_full_store_is_named_before_anything_else() {
 
 #[tokio::test(start_paused = true)]
 async fn the_report_shows_the_path_and_keeps_log_lines_inert() {
-    let log = Query::Log {
-        namespace: "shop".into(),
-        pod: "web".into(),
-        container: "main".into(),
-        previous: false,
-        lines: 10,
-    };
+    let log = log_query("web");
     let world = World::healthy()
         .container(json!({"state": {"terminated": {"exitCode": 1}}}))
         .responding(

@@ -3,7 +3,7 @@
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use serde_json::{Value, json};
 
-use super::{cluster, copies, finalizers, kubectl, node, pod, replication, scheduling, volume};
+use super::{cluster, copies, finalizers, node, pod, replication, scheduling, volume};
 use crate::json::{Json, join, selects};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
@@ -82,7 +82,7 @@ pub(super) fn class_name(claim: &Value) -> &str {
 }
 
 fn storage(claim: &Value, cause: String) -> Finding {
-    Finding::new(Layer::Storage, cause, kubectl("describe", CLAIM, claim)).with(format!(
+    Finding::about(Layer::Storage, cause, CLAIM, claim).with(format!(
         "claim {} is {}",
         claim.name(),
         claim.text("status.phase")

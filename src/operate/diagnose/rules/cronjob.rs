@@ -33,12 +33,7 @@ fn finding(cron: &Value, what: &str) -> Finding {
     let last = cron["status"]["lastScheduleTime"]
         .as_str()
         .unwrap_or("never");
-    Finding::new(
-        Layer::Controller,
-        cause,
-        kubectl("describe", Kind::CronJob, cron),
-    )
-    .with(format!(
+    Finding::about(Layer::Controller, cause, Kind::CronJob, cron).with(format!(
         "schedule {:?}; last scheduled: {last}",
         cron.text("spec.schedule")
     ))

@@ -9,7 +9,6 @@ use super::{requests, service, url};
 use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
-use crate::report::{Finding, Layer};
 
 /// Moves the routes of an Ingress or IngressRoute, or the listeners of a Gateway, to where they are served.
 pub(super) fn relocate(
@@ -95,15 +94,8 @@ pub(super) fn broken_stream_backend(reader: &Reader<'_>, kind: Kind, route: &Val
             reference.text("name"),
         );
         let Some(backend) = reader.get(Kind::Service, namespace, name)? else {
-            let cause = format!(
-                "{kind} {} routes to Service {name}, which does not exist",
-                route.name()
-            );
-            return Ok(Some(Finding::new(
-                Layer::Ingress,
-                cause,
-                format!("kubectl get services -n {namespace}"),
-            )));
+            let target = (namespace, name);
+            return Ok(routes::missing_service(reader, kind, route, target));
         };
         if let Some(finding) = reader.follow(Kind::Service, service::BACKENDS, backend) {
             return Ok(Some(finding));

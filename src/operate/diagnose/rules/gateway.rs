@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{certificates, finalizers, kubectl, node, requests, routes, traffic};
+use super::{certificates, finalizers, node, requests, routes, traffic};
 use crate::json::{Json, join};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader, Rule};
@@ -77,7 +77,7 @@ fn finding(kind: Kind, object: &Value, effect: &str, condition: &Value) -> Findi
         condition.text("message")
     );
     let [name, status, reason] = ["type", "status", "reason"].map(|key| condition.text(key));
-    Finding::new(Layer::Ingress, cause, kubectl("describe", kind, object))
+    Finding::about(Layer::Ingress, cause, kind, object)
         .with(format!("condition {name} is {status}: {reason}"))
 }
 

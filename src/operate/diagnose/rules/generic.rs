@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{examine, finalizers, kubectl};
+use super::{examine, finalizers};
 use crate::discovery::{self, ApiResource};
 use crate::facts::{Failure, Query};
 use crate::json::{Json, event_time};
@@ -109,10 +109,11 @@ fn reported(object: &Value) -> Option<String> {
 pub(super) fn explain(reader: &Reader<'_>, kind: Kind, object: &Value) -> Outcome {
     let (name, warning) = (object.name(), recent_warning(reader, object));
     let finding = |what: &str| {
-        Finding::new(
+        Finding::about(
             Layer::Controller,
             format!("{kind} {name} {what}"),
-            kubectl("describe", kind, object),
+            kind,
+            object,
         )
     };
     if let Some(found) = finalizers(kind, object)? {

@@ -13,7 +13,7 @@ use crate::kind::{Kind, Subject, WORKLOADS};
 use crate::problems::{
     DISK_CHECK, MOUNTS_CHECK, Problem, ProblemList, SILENCE_ANNOTATION, Severity, check_key,
 };
-use crate::reader::{Need, Reader};
+use crate::reader::Reader;
 use crate::report::{Diagnosis, Layer, ROLLOUT_SECONDS};
 
 /// On a Node while its upgrade may still roll back.
@@ -213,10 +213,7 @@ impl<'a> Grouping<'_, 'a> {
         if name.is_empty() || [Layer::Image, Layer::Config].contains(&layer) {
             return None;
         }
-        let node = self
-            .reader
-            .lookup((Kind::Node, "", name), Need::Detail)
-            .ok()??;
+        let node = node::named(self.reader, name)?;
         let hanging = node::check_results(node)
             .filter(|result| result.check == MOUNTS_CHECK)
             .filter_map(|result| Some(result.message.split_once(HANGS)?.0));

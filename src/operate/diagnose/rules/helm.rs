@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{cluster, examine, finalizers, generic, harm, kubectl};
+use super::{cluster, examine, finalizers, generic, harm};
 use crate::foreign::{self, Origin};
 use crate::json::Json;
 use crate::kind::Kind;
@@ -29,13 +29,7 @@ pub(super) const RULES: &[Rule] = &[
 
 fn not_installed(reader: &Reader<'_>, chart: &Value) -> Outcome {
     let (name, ready) = (chart.name(), chart.condition("Ready"));
-    let finding = |cause| {
-        Finding::new(
-            Layer::Controller,
-            cause,
-            kubectl("describe", Kind::HelmChart, chart),
-        )
-    };
+    let finding = |cause| Finding::about(Layer::Controller, cause, Kind::HelmChart, chart);
     let Some(current) =
         ready.filter(|one| one.int("observedGeneration") >= chart.int("metadata.generation"))
     else {

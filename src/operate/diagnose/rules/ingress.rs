@@ -5,8 +5,8 @@ pub(super) mod compiled;
 use sampan_ingress::Problem;
 use serde_json::Value;
 
-use super::{certificates, finalizers, kubectl, node, requests, routes, service, traffic};
-use crate::json::{Json, join, plain};
+use super::{certificates, finalizers, kubectl, node, requests, routes, traffic};
+use crate::json::{Json, join};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
@@ -109,35 +109,6 @@ fn route_not_served(reader: &Reader<'_>, route: &Value) -> Outcome {
     ))
 }
 
-fn backends(ingress: &Value) -> impl Iterator<Item = &Value> {
-    let paths = ingress
-        .list("spec.rules")
-        .iter()
-        .flat_map(|rule| rule.list("http.paths"));
-    let all = paths.map(|path| path.at("backend.service"));
-    all.chain([ingress.at("spec.defaultBackend.service")])
-        .filter(|one| one.is_object())
-}
-
-fn service_of<'a>(
-    reader: &Reader<'a>,
-    ingress: &Value,
-    backend: &Value,
-) -> Result<Option<&'a Value>, MissingFact> {
-    reader.get(Kind::Service, ingress.namespace(), backend.text("name"))
-}
-
-fn port_of<'a>(service: &'a Value, backend: &Value) -> Option<&'a Value> {
-    let mut ports = service
-        .list("spec.ports")
-        .iter()
-        .filter(|port| service::protocol(port) == "TCP");
-    ports.find(|port| match backend.text("port.name") {
-        "" => port.int("port") == backend.int("port.number"),
-        name => port["name"] == name,
-    })
-}
-
 fn addresses(ingress: &Value) -> Vec<&str> {
     let entries = ingress.list("status.loadBalancer.ingress").iter();
     entries
@@ -216,56 +187,12 @@ fn missing_backend(reader: &Reader<'_>, ingress: &Value) -> Outcome {
     if is_built_in(reader, ingress).unwrap_or(false) {
         return Ok(None);
     }
-    let (name, namespace) = (ingress.name(), ingress.namespace());
-    for backend in backends(ingress) {
-        let target = backend.text("name");
-        let (cause, evidence) = match service_of(reader, ingress, backend)? {
-            None => (
-                format!(
-                    "Ingress {name} routes to Service {target}, which does not exist{}",
-                    reader.elsewhere(Kind::Service, namespace, target)
-                ),
-                format!(
-                    "Services in {namespace}: {}",
-                    join(
-                        reader
-                            .list_detail(Kind::Service, namespace)
-                            .iter()
-                            .map(Json::name)
-                    )
-                ),
-            ),
-            Some(service) if service.text("spec.type") == "ExternalName" => continue,
-            Some(service) if port_of(service, backend).is_none() => {
-                let wanted = backend["port"]
-                    .as_object()
-                    .and_then(|port| port.values().next())
-                    .map(plain);
-                (
-                    format!(
-                        "Ingress {name} routes to port {} of Service {target}, which has no such port",
-                        wanted.unwrap_or_default()
-                    ),
-                    format!(
-                        "ports of the Service: {}",
-                        join(service.list("spec.ports").iter().map(|port| format!(
-                            "{} {}",
-                            port.int("port"),
-                            port.text("name")
-                        )))
-                    ),
-                )
-            }
-            Some(_) => continue,
-        };
-        let finding = Finding::new(
-            Layer::Ingress,
-            cause,
-            format!("kubectl get services -n {namespace}"),
-        );
-        return Ok(Some(finding.with(evidence)));
-    }
-    Ok(None)
+    let all = routes::of(reader, Kind::Ingress, ingress)?;
+    let mut backends = all.iter().flat_map(|route| &route.backends);
+    Ok(backends.find_map(|backend| {
+        let target = (backend.namespace.as_str(), backend.name.as_str());
+        routes::missing_service(reader, Kind::Ingress, ingress, target)
+    }))
 }
 
 fn missing_class(reader: &Reader<'_>, ingress: &Value) -> Outcome {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::routes::Route;
-use super::{cluster, generic, kubectl, requests, service};
+use super::{cluster, generic, requests, service};
 use crate::json::{Json, event_time};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
@@ -39,11 +39,7 @@ pub(super) fn no_address(reader: &Reader<'_>, service: &Value) -> Outcome {
         },
     };
     let cause = format!("Service {} has no external address: {why}", service.name());
-    let finding = Finding::new(
-        Layer::Service,
-        cause,
-        kubectl("describe", Kind::Service, service),
-    );
+    let finding = Finding::about(Layer::Service, cause, Kind::Service, service);
     Ok(Some(
         finding.with("status.loadBalancer is empty").event(warning),
     ))
@@ -68,16 +64,12 @@ pub(super) fn dead_address(reader: &Reader<'_>, service: &Value) -> Outcome {
                 service.name(),
                 event.text("message")
             );
-            Finding::new(
-                Layer::Service,
-                cause,
-                kubectl("describe", Kind::Service, service),
-            )
-            .event(Some(event))
-            .with(format!(
-                "reported {} s ago",
-                reader.facts.now - event_time(event)
-            ))
+            Finding::about(Layer::Service, cause, Kind::Service, service)
+                .event(Some(event))
+                .with(format!(
+                    "reported {} s ago",
+                    reader.facts.now - event_time(event)
+                ))
         }))
 }
 

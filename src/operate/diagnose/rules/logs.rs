@@ -3,11 +3,11 @@
 use sampan_reasons::checks::UPSTREAM_DNS;
 use serde_json::Value;
 
-use super::{dns, node, policy, rbac, service, suspects};
+use super::{dns, mounts, node, policy, rbac, service, suspects};
 use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, has_labels, join, plain};
 use crate::kind::Kind;
-use crate::reader::{Need, Outcome, Reader};
+use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer, private};
 
 const MAX_QUOTED_CHARS: usize = 240;
@@ -43,12 +43,7 @@ pub(super) fn explain(
     let Some((line, (sign, explanation))) = recognized.next() else {
         return suspects::add(reader, pod, container, lines, false, finding);
     };
-    let log = LogLine {
-        reader,
-        pod,
-        container,
-        line,
-    };
+    let log = LogLine::new(reader, pod, container, line);
     let root = match sign {
         Sign::NameNotResolved => log.broken_dns(),
         Sign::CannotConnect => log.broken_dependency().or_else(|| log.broken_dns()),
@@ -92,7 +87,7 @@ pub(super) fn explain(
         Sign::ReadOnly => log.read_only(),
         Sign::NoSpace => log
             .mount()
-            .map(|mount| format!("that path is on volume {}", mount.text("name"))),
+            .map(|(mount, _)| format!("that path is on volume {}", mount.text("name"))),
         Sign::NameNotResolved => log.unresolved(),
         Sign::CannotConnect => log.unreachable(),
         _ => None,
@@ -124,14 +119,9 @@ pub(super) fn blocked_dependency(reader: &Reader<'_>, pod: &Value) -> Outcome {
         settings(container).any(|text| endpoints(&text).any(|(_, port)| port.is_some()))
     });
     Ok(clients.find_map(|container| {
-        let named = LogLine {
-            reader,
-            pod,
-            container,
-            line: "",
-        }
-        .services()
-        .into_iter();
+        let named = LogLine::new(reader, pod, container, "")
+            .services()
+            .into_iter();
         named
             .filter(|(service, host, _)| {
                 host.contains('.') || service.namespace() == pod.namespace()
@@ -161,19 +151,10 @@ pub(super) fn bypassed_dns(reader: &Reader<'_>, pod: &Value) -> Outcome {
     );
     reader.note(format!("{why} the names of Services"));
     for container in pod.list("spec.containers") {
-        let log = LogLine {
-            reader,
-            pod,
-            container,
-            line: "",
-        };
+        let log = LogLine::new(reader, pod, container, "");
         for (service, host, port) in log.services() {
             if host.contains(".svc") && !pod.has("spec.hostAliases") {
-                let finding = Finding::new(
-                    Layer::Dns,
-                    format!("{why} {host}"),
-                    super::kubectl("describe", Kind::Pod, pod),
-                );
+                let finding = Finding::about(Layer::Dns, format!("{why} {host}"), Kind::Pod, pod);
                 return Ok(Some(finding.with(format!(
                     "the variables or arguments of container {} name that Service",
                     container.text("name")
@@ -264,40 +245,32 @@ pub(super) fn endpoints(text: &str) -> impl Iterator<Item = (&str, Option<i64>)>
     })
 }
 
-impl<'a> LogLine<'_, 'a> {
+impl<'r, 'a> LogLine<'r, 'a> {
+    fn new(reader: &'r Reader<'a>, pod: &'r Value, container: &'r Value, line: &'r str) -> Self {
+        Self {
+            reader,
+            pod,
+            container,
+            line,
+        }
+    }
+
     fn node(&self) -> Option<&'a Value> {
-        self.reader
-            .lookup(
-                (Kind::Node, "", self.pod.text("spec.nodeName")),
-                Need::Detail,
-            )
-            .ok()?
+        node::named(self.reader, self.pod.text("spec.nodeName"))
     }
 
-    /// The mount that the line names, or else the only one that could be meant.
-    fn mount(&self) -> Option<&Value> {
-        let mounts = self.container.list("volumeMounts").iter();
-        let mounts: Vec<&Value> = mounts
-            .filter(|one| !one.text("name").starts_with("kube-api-access"))
-            .collect();
-        let named = mounts.iter().filter(|one| {
-            self.line
-                .contains(one.text("mountPath").trim_end_matches('/'))
-        });
-        let only = mounts
+    /// The mount that the line names, or else the only one that could be meant, with its volume.
+    fn mount(&self) -> Option<(&Value, &Value)> {
+        let all = mounts::mounts(self.pod, self.container);
+        let path = |mount: &'r Value| mount.text("mountPath").trim_end_matches('/');
+        let named = all
+            .iter()
+            .filter(|(mount, _)| self.line.contains(path(mount)));
+        let only = all
             .first()
-            .filter(|_| mounts.len() == 1 && !self.line.contains('/'));
-        named
-            .max_by_key(|one| one.text("mountPath").len())
-            .or(only)
-            .copied()
-    }
-
-    fn volume(&self, mount: &Value) -> &Value {
-        let mut volumes = self.pod.list("spec.volumes").iter();
-        volumes
-            .find(|one| one["name"] == mount["name"])
-            .unwrap_or(&Value::Null)
+            .filter(|_| all.len() == 1 && !self.line.contains('/'));
+        let longest = named.max_by_key(|(mount, _)| path(mount).len());
+        longest.or(only).copied()
     }
 
     fn permissions(&self) -> String {
@@ -316,14 +289,14 @@ impl<'a> LogLine<'_, 'a> {
             ),
             false => user,
         };
-        let Some(mount) = self.mount() else {
+        let Some((mount, volume)) = self.mount() else {
             return format!("it runs as {user}");
         };
-        let remedy = if self.volume(mount).has("configMap") || self.volume(mount).has("secret") {
+        let remedy = if volume.has("configMap") || volume.has("secret") {
             "its files belong to root and have the volume's defaultMode, which must be 0755 for a script"
-        } else if self.volume(mount).has("nfs") {
+        } else if volume.has("nfs") {
             "the NFS server decides, and maps root to nobody unless the export has no_root_squash"
-        } else if self.volume(mount).has("hostPath") {
+        } else if volume.has("hostPath") {
             "fsGroup does not apply to a hostPath, so change the directory's owner on the node"
         } else if self.pod.has("spec.securityContext.fsGroup") {
             "change the owner of its files"
@@ -338,14 +311,14 @@ impl<'a> LogLine<'_, 'a> {
     }
 
     fn read_only(&self) -> Option<String> {
-        let Some(mount) = self.mount() else {
+        let Some((mount, volume)) = self.mount() else {
             let is_set = self.container.at("securityContext.readOnlyRootFilesystem") == true;
             return is_set
                 .then(|| "readOnlyRootFilesystem is set, so mount an emptyDir there".to_owned());
         };
         let is_projected = ["configMap", "secret", "projected"]
             .iter()
-            .any(|kind| self.volume(mount).has(kind));
+            .any(|kind| volume.has(kind));
         let why = if is_projected {
             ", as every ConfigMap and Secret is"
         } else {
@@ -481,10 +454,11 @@ impl<'a> LogLine<'_, 'a> {
                 self.pod.name(),
                 service.name()
             );
-            return Some(Finding::new(
+            return Some(Finding::about(
                 Layer::Service,
                 cause,
-                super::kubectl("describe", Kind::Service, service),
+                Kind::Service,
+                service,
             ));
         }
         let service = service::narrowed(service, |one| port.is_none_or(|port| one["port"] == port));

@@ -25,7 +25,7 @@ const DATA_DIRECTORIES: [(&str, &str); 6] = [
 const PROGRAM_DIRECTORIES: [&str; 5] = ["/bin", "/lib", "/opt", "/sbin", "/usr"];
 
 /// The mounts that the user has written, each with its volume.
-fn mounts<'v>(pod: &'v Value, container: &'v Value) -> Vec<(&'v Value, &'v Value)> {
+pub(super) fn mounts<'v>(pod: &'v Value, container: &'v Value) -> Vec<(&'v Value, &'v Value)> {
     let mut all = Vec::new();
     for mount in container.list("volumeMounts") {
         let volume = pod

@@ -46,13 +46,9 @@ fn terminating(reader: &Reader<'_>, namespace: &Value) -> Outcome {
                 "Namespace {name} is being deleted, and waits for its finalizer {}",
                 join(namespace.list("spec.finalizers").iter().map(plain))
             );
-            Finding::new(
-                Layer::Controller,
-                cause,
-                kubectl("describe", Kind::Namespace, namespace),
-            )
-            .grace(QUICK_SECONDS)
-            .with("phase Terminating")
+            Finding::about(Layer::Controller, cause, Kind::Namespace, namespace)
+                .grace(QUICK_SECONDS)
+                .with("phase Terminating")
         };
         let known = finalizers(Kind::Namespace, namespace)?
             .or_else(|| cluster::missing(reader, cluster::CONTROLLERS));

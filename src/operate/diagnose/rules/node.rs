@@ -83,6 +83,11 @@ pub(super) fn is_down_key(key: &str) -> bool {
     key.starts_with("node/") && key.ends_with("/down")
 }
 
+/// `None` if it does not exist or cannot be read.
+pub(super) fn named<'a>(reader: &Reader<'a>, name: &str) -> Option<&'a Value> {
+    reader.lookup((Kind::Node, "", name), Need::Detail).ok()?
+}
+
 pub(super) fn link(node: &Value) -> Link {
     Link::from_label(node.at("metadata.labels")[link::LABEL].as_str())
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::backup::{is_opted_out, status_of};
 use crate::json::Json;
-use crate::kind::{Kind, SUBJECTS, Subject};
+use crate::kind::{Kind, SUBJECTS, Subject, WORKLOADS};
 use crate::problems::MOUNTS_CHECK;
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Finding, Layer};
@@ -256,16 +256,7 @@ impl<'a> Outlook<'_, 'a> {
     }
 
     fn settings(&mut self) {
-        let kinds = [
-            Kind::Deployment,
-            Kind::StatefulSet,
-            Kind::DaemonSet,
-            Kind::CronJob,
-            Kind::Job,
-            Kind::Pod,
-            Kind::PersistentVolumeClaim,
-        ];
-        for kind in kinds {
+        for kind in WORKLOADS.into_iter().chain([Kind::PersistentVolumeClaim]) {
             // What a controller has made is corrected in the controller.
             let is_made =
                 |one: &Value| [Kind::Pod, Kind::Job].contains(&kind) && one.controller().is_some();

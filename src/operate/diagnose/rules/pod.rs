@@ -372,17 +372,13 @@ fn certificate_requests(pod: &Value) -> String {
 }
 
 fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
-    let statuses = pod
-        .list("status.initContainerStatuses")
-        .iter()
-        .chain(pod.list("status.containerStatuses"));
     // Also for a Pod that has run before, as when the runtime was rolled back.
     let lacks_sandbox = pod
         .condition("PodReadyToStartContainers")
         .is_some_and(|one| one["status"] == "False");
     let event = lacks_sandbox.then(|| reader.event(pod, &["FailedCreatePodSandBox"]));
     let of_sandbox = event.flatten().map(|event| event.text("message"));
-    let mut messages = statuses
+    let mut messages = container::statuses(pod)
         .map(|status| status.text("state.waiting.message"))
         .chain(of_sandbox);
     Ok(messages.find_map(|message| RUNTIME_LACKS.find(message)).map(|[runtime, feature, needed]| {

@@ -130,7 +130,7 @@ fn denied(
     isolation: &Isolation,
     direction: Direction,
     cause: String,
-) -> Finding {
+) -> Outcome {
     let (name, namespace) = (pod.name(), pod.namespace());
     let labels =
         [("namespace", namespace), ("pod", name)].map(|(key, value)| format!("{key}=\"{value}\""));
@@ -138,17 +138,11 @@ fn denied(
     let drops = metrics.lines().filter(|line| {
         line.starts_with(DROPS_METRIC) && labels.iter().all(|label| line.contains(label))
     });
-    Finding::new(
-        Layer::Policy,
-        cause,
-        format!("kubectl describe networkpolicies -n {namespace}"),
-    )
-    .with(format!(
-        "Pod {name} is isolated for {} by {}",
-        direction.as_str(),
-        join(isolation.names())
-    ))
-    .all(drops.map(str::to_owned))
+    let next = format!("kubectl describe networkpolicies -n {namespace}");
+    let (direction, names) = (direction.as_str(), join(isolation.names()));
+    let finding = Finding::new(Layer::Policy, cause, next)
+        .with(format!("Pod {name} is isolated for {direction} by {names}"));
+    Ok(Some(finding.all(drops.map(str::to_owned))))
 }
 
 pub(super) fn egress_policies(reader: &Reader<'_>, pod: &Value) -> Option<String> {
@@ -186,13 +180,7 @@ pub(super) fn dns_denied(reader: &Reader<'_>, pod: &Value) -> Outcome {
         join(isolation.names()),
         pod.name()
     );
-    Ok(Some(denied(
-        reader,
-        pod,
-        &isolation,
-        Direction::Egress,
-        cause,
-    )))
+    denied(reader, pod, &isolation, Direction::Egress, cause)
 }
 
 /// One client that is known to want a Service.
@@ -216,7 +204,7 @@ pub(super) fn client_blocked(reader: &Reader<'_>, client: &Value, object: &Value
                         port.protocol,
                         port.number
                     );
-                    return Ok(Some(denied(reader, isolated, &isolation, direction, cause)));
+                    return denied(reader, isolated, &isolation, direction, cause);
                 }
             }
         }
@@ -293,13 +281,7 @@ pub(super) fn service_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
                 port.protocol,
                 port.number
             );
-            return Ok(Some(denied(
-                reader,
-                pod,
-                &isolation,
-                Direction::Ingress,
-                cause,
-            )));
+            return denied(reader, pod, &isolation, Direction::Ingress, cause);
         }
     }
     Ok(None)
@@ -322,13 +304,7 @@ pub(super) fn outside_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
                 join(isolation.names()),
                 object.name()
             );
-            return Ok(Some(denied(
-                reader,
-                pod,
-                &isolation,
-                Direction::Ingress,
-                cause,
-            )));
+            return denied(reader, pod, &isolation, Direction::Ingress, cause);
         }
     }
     Ok(None)
@@ -352,13 +328,7 @@ pub(super) fn ingress_blocked(reader: &Reader<'_>, object: &Value, port: &Value)
                 object.name(),
                 port.number
             );
-            return Ok(Some(denied(
-                reader,
-                pod,
-                &isolation,
-                Direction::Ingress,
-                cause,
-            )));
+            return denied(reader, pod, &isolation, Direction::Ingress, cause);
         }
     }
     Ok(None)

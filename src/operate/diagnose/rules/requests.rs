@@ -7,7 +7,7 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::routes::{self, Route};
-use super::{certificates, container, kubectl, load_balancer, node, service};
+use super::{certificates, container, load_balancer, node, service};
 use crate::facts::{Failure, Query};
 use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, join, plain};
@@ -135,7 +135,7 @@ impl Trial<'_, '_> {
         } else {
             Layer::Ingress
         };
-        Finding::new(layer, cause, kubectl("describe", self.kind, self.object))
+        Finding::about(layer, cause, self.kind, self.object)
     }
 
     /// Follows redirects only on the same host and the same address.

@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use super::entry_points::relocate;
 use super::{gateway, policy, service};
-use crate::json::{Json, plain};
+use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Outcome, Reader};
+use crate::report::{Finding, Layer};
 use crate::url::{Url, default_port};
 
 const TRAEFIK_ROUTER: &str = "traefik.ingress.kubernetes.io/router.";
@@ -43,8 +44,8 @@ enum PathMatch {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Backend {
-    namespace: String,
-    name: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
     /// A number or a name.
     port: Value,
 }
@@ -497,6 +498,24 @@ pub(super) fn only_service(reader: &Reader<'_>, kind: Kind, object: &Value) -> O
     let first = backends.next()?;
     backends.all(|other| other == first).then_some(())?;
     services(reader, &routes).ok()?.pop()
+}
+
+/// A finding if the Service that a route leads to is known not to exist.
+pub(super) fn missing_service(
+    reader: &Reader<'_>,
+    kind: Kind,
+    route: &Value,
+    (namespace, name): (&str, &str),
+) -> Option<Finding> {
+    let service = reader.get(Kind::Service, namespace, name).ok()?;
+    service.is_none().then_some(())?;
+    let hint = reader.elsewhere(Kind::Service, namespace, name);
+    let route = route.name();
+    let cause = format!("{kind} {route} routes to Service {name}, which does not exist{hint}");
+    let next = format!("kubectl get services -n {namespace}");
+    let others = reader.list_detail(Kind::Service, namespace).iter();
+    let evidence = format!("Services in {namespace}: {}", join(others.map(Json::name)));
+    Some(Finding::new(Layer::Ingress, cause, next).with(evidence))
 }
 
 /// A backend that is stopped on purpose hides no broken one.

@@ -82,13 +82,7 @@ fn broken_target(reader: &Reader<'_>, autoscaler: &Value) -> Outcome {
 
 fn cannot_scale(reader: &Reader<'_>, autoscaler: &Value) -> Outcome {
     let name = autoscaler.name();
-    let finding = |cause| {
-        Finding::new(
-            Layer::Controller,
-            cause,
-            kubectl("describe", HPA, autoscaler),
-        )
-    };
+    let finding = |cause| Finding::about(Layer::Controller, cause, HPA, autoscaler);
     if autoscaler.list("status.conditions").is_empty() {
         let own = || {
             finding(format!("The controller has not acted on {HPA} {name} yet"))
@@ -206,11 +200,7 @@ fn exhausted(_: &Reader<'_>, quota: &Value) -> Outcome {
         .collect();
     Ok((!full.is_empty()).then(|| {
         let cause = format!("ResourceQuota {} is used up: {}", quota.name(), join(full));
-        Finding::new(
-            Layer::Api,
-            cause,
-            kubectl("describe", Kind::ResourceQuota, quota),
-        )
-        .with(format!("used: {}", quota.at("status.used")))
+        Finding::about(Layer::Api, cause, Kind::ResourceQuota, quota)
+            .with(format!("used: {}", quota.at("status.used")))
     }))
 }

@@ -113,7 +113,7 @@ pub(super) fn not_processed(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let finding = if !["", "default-scheduler"].contains(&scheduler) {
         let cause =
             format!("Pod {name} asks for the scheduler {scheduler}, which has not looked at it");
-        Finding::new(Layer::Scheduler, cause, kubectl("describe", Kind::Pod, pod))
+        Finding::about(Layer::Scheduler, cause, Kind::Pod, pod)
     } else {
         cluster::missing(reader, cluster::SCHEDULER).unwrap_or_else(|| {
             let cause = format!("The scheduler has not looked at Pod {name} yet");

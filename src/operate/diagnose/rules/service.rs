@@ -83,11 +83,7 @@ pub(super) fn unmatched_port(service: &Value, wanted: &str) -> Finding {
         "The route leads to port {wanted} of Service {}, which has no such TCP port: {hint}",
         service.name()
     );
-    Finding::new(
-        Layer::Ingress,
-        cause,
-        kubectl("describe", Kind::Service, service),
-    )
+    Finding::about(Layer::Ingress, cause, Kind::Service, service)
 }
 
 pub(super) fn has_port(service: &Value, port: u16) -> bool {
@@ -564,13 +560,10 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
 
 /// The ReplicaSets of a Deployment count as one workload, and so do all Pods without a controller.
 fn workload_of(pod: &Value) -> String {
-    let Some(owner) = pod.controller() else {
-        return "no controller".to_owned();
-    };
-    let suffix = format!("-{}", pod.text("metadata.labels.pod-template-hash"));
-    match owner.text("name").strip_suffix(suffix.as_str()) {
-        Some(name) => format!("Deployment {name}"),
-        None => format!("{} {}", owner.text("kind"), owner.text("name")),
+    match (super::grouping::maker(Kind::Pod, pod), pod.controller()) {
+        (Some(maker), _) => format!("{} {}", maker.kind, maker.name),
+        (None, Some(owner)) => format!("{} {}", owner.text("kind"), owner.text("name")),
+        (None, None) => "no controller".to_owned(),
     }
 }
 
@@ -643,16 +636,8 @@ fn foreign_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
 /// Two versions of one image are a rollout or a canary. Two images are more likely two applications with one label.
 fn mixed_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
     let pods = ready_pods(reader, service)?.into_iter();
-    let images = pods.filter_map(|pod| {
-        pod.list("spec.containers")
-            .first()?
-            .text("image")
-            .rsplit('/')
-            .next()?
-            .split([':', '@'])
-            .next()
-    });
-    let images: BTreeSet<&str> = images.collect();
+    let containers = pods.filter_map(|pod| pod.list("spec.containers").first());
+    let images = BTreeSet::from_iter(containers.map(super::environment::image_name));
     if images.len() > 1 {
         reader.doubt(format!(
             "the selector {} of Service {} matches Pods of different images ({})",

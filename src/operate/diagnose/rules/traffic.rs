@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use sampan_ingress::traffic::{FAILING, Fault, RECOVERED, REPEAT_INTERVAL, address_in};
 use serde_json::Value;
 
-use super::{container, kubectl, routes, service};
+use super::{container, routes, service};
 use crate::facts::Query;
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
@@ -90,7 +90,7 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
                 "The requests of visitors to {kind} {} fail at {backend} {outcome}",
                 route.name()
             );
-            Finding::new(Layer::Ingress, cause, kubectl("describe", kind, route))
+            Finding::about(Layer::Ingress, cause, kind, route)
                 .event(Some(report))
                 .with(format!(
                     "reported by node {}, until a request there succeeds",

@@ -20,28 +20,25 @@ const MAX_RETRIES: i64 = 6;
 /// Evictions recur if this many hours of the last day have had one.
 const MIN_EVICTION_HOURS: usize = 3;
 
+/// The rule that calls a method of [`Workload`].
+macro_rules! method {
+    ($layer:ident, $kind:expr, $name:ident) => {
+        (Layer::$layer, |reader, object| {
+            Workload::read(reader, $kind, object)?.$name()
+        })
+    };
+}
+
 macro_rules! replicated {
     ($kind:expr) => {
         &[
             (Layer::Controller, |_, object| finalizers($kind, object)),
-            (Layer::Api, |reader, object| {
-                Workload::read(reader, $kind, object)?.refused()
-            }),
-            (Layer::Controller, |reader, object| {
-                Workload::read(reader, $kind, object)?.not_processed()
-            }),
-            (Layer::None, |reader, object| {
-                Workload::read(reader, $kind, object)?.broken_pod()
-            }),
-            (Layer::Controller, |reader, object| {
-                Workload::read(reader, $kind, object)?.incomplete()
-            }),
-            (Layer::Scheduler, |reader, object| {
-                Workload::read(reader, $kind, object)?.empty()
-            }),
-            (Layer::Node, |reader, object| {
-                Workload::read(reader, $kind, object)?.recurring_evictions()
-            }),
+            method!(Api, $kind, refused),
+            method!(Controller, $kind, not_processed),
+            method!(None, $kind, broken_pod),
+            method!(Controller, $kind, incomplete),
+            method!(Scheduler, $kind, empty),
+            method!(Node, $kind, recurring_evictions),
             (Layer::Config, |reader, object| {
                 scaling::of_workload(reader, $kind, object)
             }),
@@ -78,19 +75,11 @@ pub(super) const JOB: &[Rule] = &[
 ];
 
 const UNFINISHED_JOB: &[Rule] = &[
-    (Layer::None, |reader, job| {
-        Workload::read(reader, Kind::Job, job)?.failed_job()
-    }),
+    method!(None, Kind::Job, failed_job),
     (Layer::Controller, suspended),
-    (Layer::Api, |reader, job| {
-        Workload::read(reader, Kind::Job, job)?.refused()
-    }),
-    (Layer::None, |reader, job| {
-        Workload::read(reader, Kind::Job, job)?.broken_pod()
-    }),
-    (Layer::Controller, |reader, job| {
-        Workload::read(reader, Kind::Job, job)?.idle_job()
-    }),
+    method!(Api, Kind::Job, refused),
+    method!(None, Kind::Job, broken_pod),
+    method!(Controller, Kind::Job, idle_job),
 ];
 
 struct Workload<'r, 'a> {
@@ -176,11 +165,7 @@ impl<'r, 'a> Workload<'r, 'a> {
     }
 
     fn controller(&self, cause: String) -> Finding {
-        Finding::new(
-            Layer::Controller,
-            cause,
-            kubectl("describe", self.kind, self.object),
-        )
+        Finding::about(Layer::Controller, cause, self.kind, self.object)
     }
 
     /// The controller has work to do: reports it as stopped if it is not running.
@@ -336,7 +321,7 @@ impl<'r, 'a> Workload<'r, 'a> {
                 pod.text("spec.nodeName"),
                 pod.text("status.message")
             );
-            let finding = Finding::new(Layer::Node, cause, kubectl("describe", Kind::Pod, pod));
+            let finding = Finding::about(Layer::Node, cause, Kind::Pod, pod);
             finding.warning().with(self.counts())
         }))
     }

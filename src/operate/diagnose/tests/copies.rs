@@ -18,7 +18,7 @@ fn with_copies(copies: &[(&str, &str)]) -> World {
             "pi",
             json!({"metadata": {"annotations": {"sampan.io/unused-volumes": inventory}}}),
         )
-        .with(Kind::Pod, "web", json!({"spec": {"volumes": volumes}}))
+        .pod(json!({"spec": {"volumes": volumes}}))
 }
 
 fn bound(world: World) -> World {
@@ -32,7 +32,7 @@ fn bound(world: World) -> World {
 fn pending(world: World) -> World {
     let status = json!({"status": {"phase": "Pending", "conditions": []}});
     let waiting = json!({"state": {"waiting": {"reason": "ContainerCreating"}}});
-    world.with(Kind::Pod, "web", status).container(waiting)
+    world.pod(status).container(waiting)
 }
 
 fn without_directory(world: World) -> World {

@@ -117,11 +117,7 @@ async fn what_is_intended_or_unused_is_a_remark() {
 async fn the_same_states_are_critical_once_something_depends_on_them() {
     let client = |host: &str| {
         let container = json!({"name": "main", "env": [{"name": "DATABASE", "value": format!("pg://me@{host}:80/x")}]});
-        empty_service().with(
-            Kind::Pod,
-            "web",
-            json!({"spec": {"containers": [container]}}),
-        )
+        empty_service().running(container)
     };
     let route = json!({"spec": {"defaultBackend": {"service": {"name": "db"}}}});
     let unpulled = json!({"name": "main", "state": {"waiting": {"reason": "ImagePullBackOff"}}});
@@ -176,13 +172,7 @@ async fn dns_is_missed_only_by_pods() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_crashes_without_a_stopped_app_is_critical() {
-    let log = Query::Log {
-        namespace: "shop".into(),
-        pod: "blog-1-a".into(),
-        container: "main".into(),
-        previous: false,
-        lines: 10,
-    };
+    let log = log_query("blog-1-a");
     let world = scaled_to_zero().app("blog", crashed());
     let world = world.responding(log, Ok("dial web:80: connection refused".into()));
     let diagnosis = world.why("deploy/blog").await;

@@ -38,11 +38,9 @@ async fn a_cron_job_is_judged_by_its_schedule_and_its_jobs() {
             .expect("cj/sync", layer, words)
             .await;
     }
-    let running = world.with(Kind::Job, "sync-1", owned("CronJob-sync")).with(
-        Kind::Pod,
-        "web",
-        owned("Job-sync-1"),
-    );
+    let running = world
+        .with(Kind::Job, "sync-1", owned("CronJob-sync"))
+        .pod(owned("Job-sync-1"));
     let forbidding = running.clone().with(Kind::CronJob, "sync", late).with(
         Kind::CronJob,
         "sync",

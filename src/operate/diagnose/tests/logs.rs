@@ -3,17 +3,11 @@
 use super::*;
 
 pub(super) fn crashed(line: &str) -> World {
-    let log = Query::Log {
-        namespace: "shop".into(),
-        pod: "web".into(),
-        container: "main".into(),
-        previous: false,
-        lines: 10,
-    };
+    let log = log_query("web");
     let container =
         json!({"name": "main", "volumeMounts": [{"name": "files", "mountPath": "/data"}]});
     World::healthy()
-        .with(Kind::Pod, "web", json!({"spec": {"containers": [container], "securityContext": {"runAsUser": 1000}}}))
+        .pod(json!({"spec": {"containers": [container], "volumes": [{"name": "files"}], "securityContext": {"runAsUser": 1000}}}))
         .with(Kind::Service, "db", json!({"spec": {"clusterIP": "10.43.0.5", "selector": {"app": "db"}, "ports": [{"port": 5432}]}}))
         .with(Kind::Service, "cache", json!({"metadata": {"namespace": "data"}}))
         .container(json!({"state": {"terminated": {"exitCode": 1}}}))
@@ -135,11 +129,7 @@ async fn the_output_of_a_probe_says_what_is_wrong_with_it() {
         let container =
             json!({"name": "main", "ports": [{"containerPort": 8080}], "livenessProbe": probe});
         World::healthy()
-            .with(
-                Kind::Pod,
-                "web",
-                json!({"spec": {"containers": [container]}}),
-            )
+            .running(container)
             .event(
                 "Pod-web",
                 1,
@@ -160,7 +150,7 @@ async fn a_silent_client_is_checked_against_the_services_in_its_variables() {
         .replica_on("api")
         .with(Kind::Pod, "api", json!({"metadata": {"labels": {"app": "api"}}}))
         .with(Kind::Service, "api", json!({"spec": {"selector": {"app": "api"}, "ports": [{"port": 80, "targetPort": 8080}]}}))
-        .with(Kind::Pod, "web", json!({"spec": {"containers": [container]}}));
+        .running(container);
     world.expect("pod/web", Layer::None, "is healthy").await;
     world
         .with(Kind::NetworkPolicy, "closed", json!({"spec": policy}))
@@ -174,11 +164,7 @@ async fn an_imported_image_and_a_newline_in_a_password_are_noticed() {
     let container =
         json!({"name": "main", "image": "app", "imagePullPolicy": "Always", "env": [variable]});
     let world = crashed("password authentication failed")
-        .with(
-            Kind::Pod,
-            "web",
-            json!({"spec": {"containers": [container]}}),
-        )
+        .running(container)
         .with(Kind::Secret, "db", json!({"data": {"password": "eAo="}}))
         .with(
             Kind::Node,
@@ -242,11 +228,7 @@ async fn a_forbidden_request_is_compared_with_the_bindings() {
         let binding = json!({"roleRef": {"kind": "Role", "name": role}, "subjects": [subject]});
         let rule = json!({"apiGroups": [""], "resources": ["pods"], "verbs": [verb]});
         crashed(line)
-            .with(
-                Kind::Pod,
-                "web",
-                json!({"spec": {"serviceAccountName": "app"}}),
-            )
+            .pod(json!({"spec": {"serviceAccountName": "app"}}))
             .with(Kind::Role, "reader", json!({"rules": [rule]}))
             .with(Kind::RoleBinding, "read", binding)
             .expect("pod/web", Layer::Config, words)
@@ -261,7 +243,7 @@ async fn a_name_that_the_log_does_not_give_is_not_called_missing() {
         .expect("pod/web", Layer::Container, "no existing Service is named")
         .await;
     world
-        .with(Kind::Pod, "web", json!({"spec": {"hostNetwork": true}}))
+        .pod(json!({"spec": {"hostNetwork": true}}))
         .expect("pod/web", Layer::Container, "ClusterFirstWithHostNet")
         .await;
 }
@@ -293,17 +275,13 @@ async fn a_message_names_the_cause_behind_a_log_a_probe_or_a_pull() {
     let probed = json!({"name": "main", "livenessProbe": {"exec": {"command": ["ping"]}, "periodSeconds": 2}});
     let timed_out = r#"Liveness probe failed: command timed out: "ping" timed out after 1s"#;
     let hanging = World::healthy()
-        .with(Kind::Pod, "web", json!({"spec": {"containers": [probed]}}))
+        .running(probed)
         .event("Pod-web", 1, "Unhealthy", timed_out);
 
     let waiting =
         json!({"reason": "ErrImagePull", "message": "dial tcp: lookup hub.lan: no such host"});
     let unresolved = World::healthy()
-        .with(
-            Kind::Pod,
-            "web",
-            json!({"spec": {"containers": [{"name": "main", "image": "hub.lan/app"}]}}),
-        )
+        .pod(json!({"spec": {"containers": [{"name": "main", "image": "hub.lan/app"}]}}))
         .container(json!({"state": {"waiting": waiting}}));
 
     for (world, words) in [

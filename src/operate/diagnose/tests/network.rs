@@ -23,9 +23,7 @@ async fn a_node_that_drops_pod_traffic_breaks_what_has_no_pod_elsewhere() {
         ),
     ] {
         let world = with_condition(kind, "True", message);
-        let on_host = world
-            .clone()
-            .with(Kind::Pod, "web", json!({"spec": {"hostNetwork": true}}));
+        let on_host = world.clone().pod(json!({"spec": {"hostNetwork": true}}));
         for object in ["pod/web", "svc/web", "ing/web"] {
             world.expect(object, Layer::Node, "forward drops").await;
             on_host.expect(object, Layer::None, "is healthy").await;
@@ -88,11 +86,9 @@ async fn ports_that_cannot_be_probed_are_not_called_healthy() {
             .await;
     }
     let udp = json!({"spec": {"ports": [{"port": 53, "targetPort": 53, "protocol": "UDP"}]}});
-    let world = World::healthy().with(Kind::Service, "web", udp).with(
-        Kind::Pod,
-        "web",
-        json!({"spec": {"containers": [{"name": "main"}]}}),
-    );
+    let world = World::healthy()
+        .with(Kind::Service, "web", udp)
+        .pod(json!({"spec": {"containers": [{"name": "main"}]}}));
     world
         .expect(
             "svc/web",
@@ -146,7 +142,7 @@ async fn a_pods_own_nameserver_is_wrong_if_it_is_an_unused_service_address() {
         let spec = json!({"spec": {"dnsPolicy": "None", "dnsConfig": {"nameservers": servers}}});
         world
             .clone()
-            .with(Kind::Pod, "web", spec)
+            .pod(spec)
             .expect("pod/web", layer, words)
             .await;
     }
@@ -195,7 +191,7 @@ async fn an_ingress_depends_only_on_the_ports_that_it_routes_to() {
 
 #[tokio::test(start_paused = true)]
 async fn a_service_that_publishes_unready_pods_only_needs_them_to_run() {
-    let world = World::healthy().with(Kind::Pod, "web", json!({"status": {"conditions": []}}));
+    let world = World::healthy().pod(json!({"status": {"conditions": []}}));
     world.expect("svc/web", Layer::Probe, "not ready").await;
     let world = world.with(
         Kind::Service,
@@ -309,11 +305,7 @@ async fn a_port_of_the_other_protocol_is_named() {
     let container = json!({"name": "main", "ports": [{"containerPort": 8080, "protocol": "UDP"}]});
     let refused = "error trying to reach service: cannot connect: connection refused";
     World::healthy()
-        .with(
-            Kind::Pod,
-            "web",
-            json!({"spec": {"containers": [container]}}),
-        )
+        .running(container)
         .responding(port_query(), Err(Failure::Status(503, refused.into())))
         .expect("svc/web", Layer::Service, "only for another protocol")
         .await;
@@ -348,11 +340,8 @@ async fn calicos_rule_for_dns_is_no_false_alarm() {
     world
         .expect("pod/web", Layer::Policy, "from cluster DNS")
         .await;
-    let world = world.with(
-        Kind::Pod,
-        "web",
-        json!({"metadata": {"annotations": {"cni.projectcalico.org/podIP": "10.42.0.5/32"}}}),
-    );
+    let world = world
+        .pod(json!({"metadata": {"annotations": {"cni.projectcalico.org/podIP": "10.42.0.5/32"}}}));
     world
         .expect("pod/web", Layer::None, "whether Calico lets")
         .await;

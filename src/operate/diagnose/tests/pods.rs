@@ -5,7 +5,7 @@ use super::*;
 fn creating(world: World) -> World {
     let status = json!({"status": {"phase": "Pending", "conditions": []}});
     let waiting = json!({"state": {"waiting": {"reason": "ContainerCreating"}}});
-    world.with(Kind::Pod, "web", status).container(waiting)
+    world.pod(status).container(waiting)
 }
 
 #[tokio::test(start_paused = true)]
@@ -17,7 +17,7 @@ async fn a_claim_is_broken_if_its_own_volume_cannot_be_mounted() {
     }
     let volumes = ["data", "cache"]
         .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-    let world = world.with(Kind::Pod, "web", json!({"spec": {"volumes": volumes}}));
+    let world = world.pod(json!({"spec": {"volumes": volumes}}));
     world.expect("pvc/data", Layer::None, "is healthy").await;
     world
         .expect("pvc/idle", Layer::None, "leaves out the data")
@@ -58,11 +58,7 @@ fn killed(mut container: Value) -> World {
     container["name"] = "main".into();
     let exit = json!({"exitCode": 137, "startedAt": ago(20), "finishedAt": ago(10)});
     World::healthy()
-        .with(
-            Kind::Pod,
-            "web",
-            json!({"spec": {"containers": [container]}}),
-        )
+        .running(container)
         .container(json!({"state": {"terminated": exit}}))
 }
 
@@ -124,7 +120,7 @@ async fn a_runtime_that_is_too_old_is_named_also_for_a_pod_that_has_run() {
         &"containerd 2.0",
     ]);
     World::healthy()
-        .with(Kind::Pod, "web", json!({"status": {"conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]}}))
+        .pod(json!({"status": {"conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]}}))
         .container(json!({"state": {"terminated": {"exitCode": 255, "reason": "Unknown"}}}))
         .event("Pod-web", 5, "FailedCreatePodSandBox", &message)
         .expect("pod/web", Layer::Node, "at least containerd 2.0; node pi has containerd 1.6").await;

@@ -192,13 +192,7 @@ async fn a_start_is_a_problem_only_if_it_lasts() {
 
 #[tokio::test(start_paused = true)]
 async fn what_is_serialized_has_no_log_line() {
-    let log = Query::Log {
-        namespace: "shop".into(),
-        pod: "db-1-a".into(),
-        container: "main".into(),
-        previous: false,
-        lines: 10,
-    };
+    let log = log_query("db-1-a");
     let world = World::healthy().app("db", crashed());
     let world = world.responding(log, Ok("a\u{fffb} key is hunter2".into()));
     let list = world
@@ -512,11 +506,9 @@ async fn a_store_that_takes_no_writes_leaves_the_list_incomplete() {
 #[tokio::test(start_paused = true)]
 async fn a_port_that_is_not_http_gets_a_bare_connection_or_is_unchecked() {
     let ports = json!({"spec": {"ports": [{"port": 5432, "targetPort": 5432}]}});
-    let mut world = World::healthy().with(Kind::Service, "web", ports).with(
-        Kind::Pod,
-        "web",
-        json!({"status": {"podIP": "10.42.0.1"}}),
-    );
+    let mut world = World::healthy()
+        .with(Kind::Service, "web", ports)
+        .pod(json!({"status": {"podIP": "10.42.0.1"}}));
     let diagnosis = world.why("service/web").await;
     let text = diagnosis.to_string();
     assert!(

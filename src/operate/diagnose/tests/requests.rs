@@ -34,6 +34,15 @@ fn redirect(location: &str) -> Exchange {
     }
 }
 
+fn root_query(is_tls: bool) -> Query {
+    Query::PodRoot {
+        namespace: "shop".into(),
+        pod: "web".into(),
+        port: 8080,
+        is_tls,
+    }
+}
+
 fn refused(_: &Probe) -> Exchange {
     Exchange {
         reply: Reply::Refused,
@@ -165,12 +174,7 @@ async fn an_ingress_is_healthy_only_if_a_browser_could_use_it() {
 #[tokio::test(start_paused = true)]
 async fn a_bad_gateway_is_explained_by_the_protocol_of_the_pod() {
     for (is_tls, words) in [(false, "speaks only TLS"), (true, "speaks plain HTTP")] {
-        let query = Query::PodRoot {
-            namespace: "shop".into(),
-            pod: "web".into(),
-            port: 8080,
-            is_tls,
-        };
+        let query = root_query(is_tls);
         let failure = Failure::Status(
             503,
             "error trying to reach service: connection closed".into(),
@@ -342,13 +346,7 @@ async fn an_ingress_route_is_compiled_followed_and_tried() {
 
 #[tokio::test(start_paused = true)]
 async fn an_error_status_comes_with_the_applications_log_line() {
-    let log = Query::Log {
-        namespace: "shop".into(),
-        pod: "web".into(),
-        container: "main".into(),
-        previous: false,
-        lines: 10,
-    };
+    let log = log_query("web");
     for (line, words) in [
         (
             "HTTP integration is not set-up for reverse proxies",
@@ -369,12 +367,7 @@ async fn an_error_status_comes_with_the_applications_log_line() {
 
 #[tokio::test(start_paused = true)]
 async fn a_redirect_loop_is_blamed_on_a_pod_that_redirects() {
-    let query = Query::PodRoot {
-        namespace: "shop".into(),
-        pod: "web".into(),
-        port: 8080,
-        is_tls: false,
-    };
+    let query = root_query(false);
     let failure = Failure::Status(307, "the server responded with 307: moved".into());
     routed(|_| redirect("https://shop.test/app"))
         .responding(query, Err(failure))
@@ -444,20 +437,14 @@ async fn a_route_is_tried_on_the_port_of_its_entry_point() {
 
 #[tokio::test(start_paused = true)]
 async fn a_bad_gateway_from_the_pod_itself_is_not_blamed_on_the_protocol() {
-    let root = |is_tls| Query::PodRoot {
-        namespace: "shop".into(),
-        pod: "web".into(),
-        port: 8080,
-        is_tls,
-    };
     let own = Failure::Status(502, "the server responded with 502: no upstream".into());
     let closed = Failure::Status(
         503,
         "error trying to reach service: connection closed".into(),
     );
     routed(|_| response(502, "no upstream"))
-        .responding(root(false), Err(own))
-        .responding(root(true), Err(closed))
+        .responding(root_query(false), Err(own))
+        .responding(root_query(true), Err(closed))
         .expect("ing/web", Layer::Ingress, "application itself")
         .await;
 }

@@ -7,11 +7,7 @@ use super::*;
 
 fn configured(world: World, mut container: Value, volumes: Value) -> World {
     container["name"] = "main".into();
-    world.with(
-        Kind::Pod,
-        "web",
-        json!({"spec": {"containers": [container], "volumes": volumes}}),
-    )
+    world.pod(json!({"spec": {"containers": [container], "volumes": volumes}}))
 }
 
 fn with_password(world: World, value: &str) -> World {
@@ -70,11 +66,7 @@ async fn a_service_link_is_blamed_only_if_the_log_is_about_a_port() {
     world
         .expect("pod/web", Layer::Container, "WEB_PORT=tcp://10.43.0.9:80")
         .await;
-    let unlinked = world.with(
-        Kind::Pod,
-        "web",
-        json!({"spec": {"enableServiceLinks": false}}),
-    );
+    let unlinked = world.pod(json!({"spec": {"enableServiceLinks": false}}));
     for world in [unlinked, crashed("no licence")] {
         let cause = world.why("pod/web").await.finding.cause;
         assert!(!cause.contains("WEB_PORT"), "{cause}");
@@ -232,12 +224,8 @@ async fn a_memory_limit_in_millibytes_is_not_blamed_on_the_node() {
     ] {
         let container = json!({"name": "main", "resources": {"limits": {"memory": limit}}});
         World::healthy()
-            .with(Kind::Pod, "web", super::problems::pending(20))
-            .with(
-                Kind::Pod,
-                "web",
-                json!({"spec": {"containers": [container]}}),
-            )
+            .pod(super::problems::pending(20))
+            .running(container)
             .event("Pod-web", 1, "FailedCreatePodSandBox", "runc create failed")
             .expect("pod/web", layer, words)
             .await;
@@ -246,13 +234,7 @@ async fn a_memory_limit_in_millibytes_is_not_blamed_on_the_node() {
 
 #[tokio::test(start_paused = true)]
 async fn a_wildcard_under_the_search_domain_is_named_on_a_node() {
-    let log = Query::Log {
-        namespace: "shop".into(),
-        pod: "web".into(),
-        container: "main".into(),
-        previous: false,
-        lines: 10,
-    };
+    let log = log_query("web");
     let mut world = World::healthy()
         .container(json!({"state": {"terminated": {"exitCode": 1}}}))
         .responding(
@@ -271,5 +253,5 @@ async fn a_wildcard_under_the_search_domain_is_named_on_a_node() {
     world.local = Some(LocalNode::default());
     assert!(is_named(&world).await);
     let options = json!({"spec": {"dnsConfig": {"options": [{"name": "ndots", "value": "1"}]}}});
-    assert!(!is_named(&world.with(Kind::Pod, "web", options)).await);
+    assert!(!is_named(&world.pod(options)).await);
 }

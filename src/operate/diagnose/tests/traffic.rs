@@ -12,7 +12,7 @@ fn reported(world: World, node: &str, age: i64, reason: &str, rest: &str) -> Wor
         "reason": reason, "message": format!("Requests to {rest}"), "lastTimestamp": ago(age),
     });
     let addresses = json!({"status": {"podIPs": [{"ip": "10.42.0.1"}]}});
-    let world = world.with(Kind::Pod, "web", addresses);
+    let world = world.pod(addresses);
     world.with(Kind::Event, &format!("{node}-{reason}"), event)
 }
 

@@ -1,12 +1,7 @@
 //! Workloads that are held up by their own Pods, or by what is in front of them.
 
+use super::harm::owned_by;
 use super::*;
-
-fn owned_by(kind: &str, name: &str) -> Value {
-    let owner =
-        json!({"kind": kind, "name": name, "uid": format!("{kind}-{name}"), "controller": true});
-    json!({"metadata": {"ownerReferences": [owner]}})
-}
 
 fn workload() -> Value {
     json!({
@@ -19,7 +14,7 @@ fn deployed() -> World {
     World::healthy()
         .with(Kind::Deployment, "web", workload())
         .with(Kind::ReplicaSet, "old", owned_by("Deployment", "web"))
-        .with(Kind::Pod, "web", owned_by("ReplicaSet", "old"))
+        .pod(owned_by("ReplicaSet", "old"))
 }
 
 fn unschedulable(reason: &str) -> Value {
@@ -50,7 +45,7 @@ async fn a_rolling_update_deadlocks_on_what_its_old_pod_holds() {
         ),
     ] {
         let world = deployed()
-            .with(Kind::Pod, "web", spec.clone())
+            .pod(spec.clone())
             .with(Kind::ReplicaSet, "new", owned_by("Deployment", "web"))
             .with(Kind::Pod, "next", owned_by("ReplicaSet", "new"))
             .with(Kind::Pod, "next", spec)
@@ -128,11 +123,7 @@ async fn a_selector_that_takes_in_another_workload_is_named() {
 async fn a_closed_port_is_narrowed_down_by_the_command_and_the_log() {
     let world = World::healthy().responding(port_query(), refused());
     let container = json!({"name": "main", "args": ["--host=127.0.0.1"]});
-    let local = world.clone().with(
-        Kind::Pod,
-        "web",
-        json!({"spec": {"containers": [container]}}),
-    );
+    let local = world.clone().running(container);
     local
         .expect("svc/web", Layer::Service, "as its command says")
         .await;
@@ -144,13 +135,7 @@ async fn a_closed_port_is_narrowed_down_by_the_command_and_the_log() {
             .next
             .starts_with("kubectl exec")
     );
-    let log = Query::Log {
-        namespace: "shop".into(),
-        pod: "web".into(),
-        container: "main".into(),
-        previous: false,
-        lines: 10,
-    };
+    let log = log_query("web");
     for (line, words) in [
         ("Running on http://127.0.0.1:8080", "as its log says"),
         ("12:30:05 listening on 0.0.0.0:3000", "listens on port 3000"),
@@ -177,7 +162,7 @@ async fn a_stateful_set_must_name_its_headless_service() {
                 "db",
                 json!({"spec": {"serviceName": name}}),
             )
-            .with(Kind::Pod, "web", owned_by("StatefulSet", "db"))
+            .pod(owned_by("StatefulSet", "db"))
             .with(
                 Kind::Service,
                 "web",
@@ -197,7 +182,7 @@ async fn a_pod_in_the_hosts_network_needs_cluster_dns_for_a_service() {
     ] {
         World::healthy()
             .with(Kind::Service, "mqtt", json!({}))
-            .with(Kind::Pod, "web", json!({"spec": {"hostNetwork": true, "dnsPolicy": policy, "containers": [container]}}))
+            .pod(json!({"spec": {"hostNetwork": true, "dnsPolicy": policy, "containers": [container]}}))
             .expect("pod/web", layer, "")
             .await;
     }

@@ -3,15 +3,19 @@
 //! The counts live in the endpoint, so they end when its Pod, port or protocol changes. The reports are events on the
 //! route, which `sampan why` and the notifications read.
 
+#[cfg(test)]
+mod tests;
+mod visit;
+
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use http::StatusCode;
 use parking_lot::Mutex;
 
+use self::visit::Page;
+pub(crate) use self::visit::{Outcome, Visit};
 use crate::problem::Source;
-use crate::wire::Headers;
 
 /// The `reportingComponent` of the events.
 pub const COMPONENT: &str = "ingress";
@@ -37,6 +41,10 @@ const QUIET: Duration = Duration::from_secs(30);
 const MAX_GAP: Duration = Duration::from_secs(900);
 /// A failing route that nobody requests is forgotten after this. It may have been deleted.
 const MAX_SILENCE: Duration = Duration::from_secs(86_400);
+/// Once this many pages fail, the fault is the app's and no longer a page's.
+const MANY_PAGES: usize = 3;
+/// The status that stands for a request whose client has left, as in the logs of nginx.
+const ABANDONED_STATUS: u16 = 499;
 
 /// Why a request has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +58,9 @@ pub enum Fault {
     ForwardAuth,
     /// The endpoint itself has sent the status.
     Status,
+    Abandoned,
+    RedirectLoop,
+    LocalRedirect,
 }
 
 impl Fault {
@@ -68,7 +79,24 @@ impl Fault {
             Self::Overloaded => "the ingress is out of memory or connections",
             Self::ForwardAuth => "the route's forward auth service fails",
             Self::Status => "the application itself sends that status",
+            Self::Abandoned => "it hangs until they give up",
+            Self::RedirectLoop => {
+                "it is in a redirect loop; if it insists on HTTPS, make it trust X-Forwarded-Proto"
+            }
+            Self::LocalRedirect => "it redirects to localhost; set its external URL",
         }
+    }
+
+    /// Whether the app has got the request, so that the fault may lie in one of its pages.
+    fn is_of_page(self) -> bool {
+        !matches!(
+            self,
+            Self::Refused
+                | Self::Unreachable
+                | Self::Handshake
+                | Self::Overloaded
+                | Self::ForwardAuth
+        )
     }
 }
 
@@ -77,10 +105,31 @@ pub fn address_in(message: &str) -> Option<&str> {
     message.split_once(REQUESTS_TO)?.1.split(' ').next()
 }
 
-/// Whether a response is counted. Our own probes are no visitors: they may end a streak, but add no failure to one.
-pub(crate) fn is_counted(status: StatusCode, request_headers: &Headers) -> bool {
-    let may_be_failure = status.is_server_error() || status == StatusCode::BAD_REQUEST;
-    !may_be_failure || request_headers.get("user-agent") != Some(PROBE_USER_AGENT.as_bytes())
+/// A set of pages that needs no lock.
+#[derive(Default)]
+struct PageSet([AtomicU64; 4]);
+
+impl PageSet {
+    fn word_and_bit(&self, page: Page) -> (&AtomicU64, u64) {
+        (&self.0[usize::from(page.0 / 64)], 1 << (page.0 % 64))
+    }
+
+    fn contains(&self, page: Page) -> bool {
+        let (word, bit) = self.word_and_bit(page);
+        word.load(Relaxed) & bit != 0
+    }
+
+    fn set(&self, page: Page, is_member: bool) {
+        if self.contains(page) == is_member {
+            return;
+        }
+        let (word, bit) = self.word_and_bit(page);
+        if is_member {
+            word.fetch_or(bit, Relaxed);
+        } else {
+            word.fetch_and(!bit, Relaxed);
+        }
+    }
 }
 
 /// The recent failures of one route's requests to one endpoint.
@@ -92,7 +141,9 @@ struct Streak {
     last_failure: Instant,
     ends_with_success: bool,
     is_failing: bool,
-    status: StatusCode,
+    /// The first [`MANY_PAGES`] that have failed.
+    pages: Vec<Page>,
+    status: u16,
     fault: Fault,
 }
 
@@ -113,38 +164,51 @@ impl Streak {
 #[derive(Default)]
 pub(crate) struct Outcomes {
     has_succeeded: AtomicBool,
+    /// The pages that have worked, and have not been seen to fail while others work.
+    working: PageSet,
+    /// The pages whose last response took long.
+    slow: PageSet,
     has_streaks: AtomicBool,
     streaks: Mutex<Vec<Streak>>,
 }
 
 impl Outcomes {
-    /// Counts a response. `fault` is `None` if the proxy has met no error of its own.
     pub(crate) fn count(
         &self,
         source: &Source,
-        status: StatusCode,
-        fault: Option<Fault>,
+        visit: &Visit,
+        outcome: Outcome,
         now: impl FnOnce() -> Instant,
     ) {
-        // A working application sends 400 and 500 too. One that expects TLS or another host name sends nothing else.
-        let is_failure = match status.as_u16() {
-            502..=504 => true,
-            400 | 500 => fault.is_some() || !self.has_succeeded.load(Relaxed),
-            _ => false,
-        };
-        if is_failure {
-            self.fail(source, status, fault.unwrap_or(Fault::Status), now());
-            return;
-        }
-
-        if !self.has_succeeded.load(Relaxed) {
-            self.has_succeeded.store(true, Relaxed);
-        }
-        if self.has_streaks.load(Relaxed) {
-            let mut streaks = self.streaks.lock();
-            for streak in streaks.iter_mut().filter(|streak| streak.source == *source) {
-                streak.score = streak.score.saturating_sub(1);
-                streak.ends_with_success = true;
+        let page = visit.page;
+        match outcome {
+            Outcome::Response {
+                is_success,
+                is_slow,
+            } => {
+                self.slow.set(page, is_slow);
+                self.respond(source, page, is_success);
+            }
+            // An app that expects TLS or another host name sends nothing else.
+            Outcome::BadRequest if !self.has_succeeded.load(Relaxed) => {
+                self.fail(source, page, 400, Fault::Status, now());
+            }
+            Outcome::BadRequest => self.respond(source, page, false),
+            Outcome::LoginRequired => self.update_streak(source, |streak| {
+                if streak.fault == Fault::ForwardAuth {
+                    streak.score = streak.score.saturating_sub(1);
+                    streak.ends_with_success = true;
+                }
+            }),
+            Outcome::Abandoned { is_page_load } => {
+                // Any other request may be a long poll.
+                let is_known = visit.is_front_page || self.working.contains(page);
+                if is_page_load || (is_known && !self.slow.contains(page)) {
+                    self.fail(source, page, ABANDONED_STATUS, Fault::Abandoned, now());
+                }
+            }
+            Outcome::Failure(status, fault) => {
+                self.fail(source, page, status.as_u16(), fault, now());
             }
         }
     }
@@ -154,7 +218,39 @@ impl Outcomes {
         self.streaks.lock().iter().map(|streak| streak.score).sum()
     }
 
-    fn fail(&self, source: &Source, status: StatusCode, fault: Fault, now: Instant) {
+    fn update_streak(&self, source: &Source, update: impl FnOnce(&mut Streak)) {
+        if !self.has_streaks.load(Relaxed) {
+            return;
+        }
+        let mut streaks = self.streaks.lock();
+        if let Some(streak) = streaks.iter_mut().find(|streak| streak.source == *source) {
+            update(streak);
+        }
+    }
+
+    fn respond(&self, source: &Source, page: Page, is_success: bool) {
+        if is_success && !self.has_succeeded.load(Relaxed) {
+            self.has_succeeded.store(true, Relaxed);
+        }
+        self.update_streak(source, |streak| {
+            let is_other_page = streak.fault.is_of_page() && !streak.pages.contains(&page);
+            streak.score = streak.score.saturating_sub(1);
+            streak.ends_with_success |= is_success || !is_other_page;
+
+            let fails_alone = is_other_page && streak.pages.len() < MANY_PAGES;
+            if is_success && (fails_alone || streak.fault == Fault::Abandoned) {
+                streak.score = 0;
+            }
+            if is_success && fails_alone && streak.is_failing {
+                for failing in &streak.pages {
+                    self.working.set(*failing, false);
+                }
+            }
+        });
+        self.working.set(page, true);
+    }
+
+    fn fail(&self, source: &Source, page: Page, status: u16, fault: Fault, now: Instant) {
         let mut streaks = self.streaks.lock();
         self.has_streaks.store(true, Relaxed);
         streaks.retain(|streak| !streak.is_over(now));
@@ -167,6 +263,7 @@ impl Outcomes {
                 last_failure: now,
                 ends_with_success: false,
                 is_failing: false,
+                pages: vec![page],
                 status,
                 fault,
             });
@@ -177,8 +274,17 @@ impl Outcomes {
         streak.ends_with_success = false;
         streak.status = status;
         streak.fault = fault;
-        streak.is_failing |=
-            streak.score >= MIN_SCORE && now.duration_since(streak.first_failure) >= MIN_DURATION;
+        if streak.pages.len() < MANY_PAGES && !streak.pages.contains(&page) {
+            streak.pages.push(page);
+        }
+
+        // A page that has never worked says nothing about an app whose other pages have.
+        let is_of_app = !fault.is_of_page()
+            || !self.has_succeeded.load(Relaxed)
+            || streak.pages.len() >= MANY_PAGES
+            || streak.pages.iter().any(|page| self.working.contains(*page));
+        let has_lasted = now.duration_since(streak.first_failure) >= MIN_DURATION;
+        streak.is_failing |= is_of_app && has_lasted && streak.score >= MIN_SCORE;
     }
 
     /// The routes whose requests to the endpoint at `address` keep failing.
@@ -201,7 +307,7 @@ impl Outcomes {
 pub(crate) struct FailingRoute {
     source: Source,
     address: String,
-    status: StatusCode,
+    status: u16,
     fault: Fault,
 }
 
@@ -237,7 +343,7 @@ impl Reporter {
                     message: format!(
                         "{REQUESTS_TO}{} keep failing with {}: {}",
                         route.address,
-                        route.status.as_u16(),
+                        route.status,
                         route.fault.explanation()
                     ),
                 });
@@ -250,89 +356,5 @@ impl Reporter {
             message: format!("{REQUESTS_TO}{address} no longer fail"),
         }));
         reports
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    /// Whether a route is failing at second `end`, after these responses, each with its second.
-    fn is_failing(responses: impl IntoIterator<Item = (u64, u16)>, end: u64) -> bool {
-        let start = Instant::now();
-        let at = |second| start + Duration::from_secs(second);
-        let outcomes = Outcomes::default();
-        for (second, status) in responses {
-            let status = StatusCode::from_u16(status).unwrap();
-            outcomes.count(&Source::default(), status, None, || at(second));
-        }
-        !outcomes.failing(&"10.42.0.5:80", at(end)).is_empty()
-    }
-
-    fn every(seconds: u64, count: u64, status: u16) -> impl Iterator<Item = (u64, u16)> {
-        (0..count).map(move |index| (index * seconds, status))
-    }
-
-    #[test]
-    fn only_failures_that_last_and_outnumber_the_successes_count() {
-        assert!(is_failing(every(5, 5, 502), 20));
-        assert!(is_failing(every(300, 5, 504), 1200));
-        assert!(!is_failing(every(10, 4, 502), 30));
-        assert!(!is_failing(every(0, 1000, 503), 60));
-        assert!(!is_failing(every(1000, 50, 502), 49_000));
-
-        let one_in = |period: u64, rare, usual| {
-            (0..600).map(move |second| (second, if second % period == 0 { rare } else { usual }))
-        };
-        assert!(!is_failing(one_in(3, 502, 200), 600));
-        assert!(is_failing(one_in(3, 200, 502), 600));
-    }
-
-    #[test]
-    fn an_error_of_the_application_counts_only_if_it_has_sent_nothing_else() {
-        for status in [400, 500] {
-            assert!(is_failing(every(5, 9, status), 40));
-            let after_success = [(0, 404)].into_iter().chain(every(5, 9, status));
-            assert!(!is_failing(after_success, 40));
-        }
-        assert!(!is_failing(every(5, 9, 401), 40));
-    }
-
-    #[test]
-    fn a_route_is_failing_until_a_request_succeeds() {
-        let outage = || every(1, 100, 502);
-        assert!(is_failing(outage(), 36_000));
-        assert!(!is_failing(outage().chain([(36_000, 200)]), 36_000));
-        assert!(is_failing(outage().chain([(100, 200)]), 110));
-        assert!(!is_failing(outage().chain([(100, 200); 20]), 100));
-    }
-
-    #[test]
-    fn a_failing_route_is_reported_at_intervals_and_its_end_once() {
-        let start = Instant::now();
-        let mut reporter = Reporter::default();
-        for (second, is_failing, expected) in [
-            (0, false, None),
-            (10, true, Some(FAILING)),
-            (300, true, None),
-            (310, true, Some(FAILING)),
-            (320, false, Some(RECOVERED)),
-            (330, false, None),
-        ] {
-            let route = is_failing.then(|| FailingRoute {
-                source: Source::default(),
-                address: "[fd00::5]:80".to_owned(),
-                status: StatusCode::BAD_GATEWAY,
-                fault: Fault::Refused,
-            });
-            let now = start + Duration::from_secs(second);
-            let reports = reporter.update(Vec::from_iter(route), now);
-            let reasons = Vec::from_iter(reports.iter().map(|report| report.reason));
-            assert_eq!(reasons, Vec::from_iter(expected), "second {second}");
-            for report in reports {
-                assert_eq!(address_in(&report.message), Some("[fd00::5]:80"));
-            }
-        }
     }
 }

@@ -9,12 +9,12 @@ use tokio::time::timeout;
 use super::call::Call;
 use super::listener::Peer;
 use super::transfer::{self, CLIENT_WRITE_TIMEOUT, Progress};
-use super::upstream::Backend;
+use super::upstream::{Backend, Endpoint};
 use super::windows::STREAM_WINDOW_BYTES;
 use crate::filters::{Chain, ErrorPage, Reply, Step};
 use crate::path::normalize;
 use crate::routes::Route;
-use crate::traffic::{Fault, is_counted};
+use crate::traffic::{Outcome, Visit};
 use crate::wire::{Channel, Error, Framing, Request, Response, Sender, http2};
 
 /// The state of a request, beside its head.
@@ -64,6 +64,7 @@ pub(super) async fn serve(request: Request, client: &mut Channel, peer: &Peer) {
             .origin
             .access_log
             .then(|| call.request.path().to_owned()),
+        visit: Visit::new(&call.request.target),
         route: &route,
         backend: None,
         passed: 0,
@@ -94,6 +95,7 @@ pub(super) struct Responder<'a> {
     /// How many filters let the request pass.
     passed: usize,
     started: Instant,
+    visit: Visit,
     logged_path: Option<String>,
 }
 
@@ -115,8 +117,8 @@ impl Responder<'_> {
                 Step::Wait(future) => (future.await, true),
             };
             if let Some(reply) = reply {
-                if has_waited && is_counted(reply.response.status, &call.request.headers) {
-                    self.count_refusal(reply.response.status);
+                if has_waited {
+                    self.count_refusal(call, reply.response.status);
                 }
                 return Some(reply);
             }
@@ -126,13 +128,24 @@ impl Responder<'_> {
     }
 
     /// Counts the response of an authentication filter. It has no endpoint, so the route's first one stands in.
-    fn count_refusal(&self, status: StatusCode) {
+    fn count_refusal(&self, call: &Call<'_>, status: StatusCode) {
         let backends = self.route.backends.weighted.iter();
         let mut endpoints = backends.flat_map(|(_, backend)| &backend.endpoints);
-        if let Some(endpoint) = endpoints.next() {
-            let fault = status.is_server_error().then_some(Fault::ForwardAuth);
+        self.count(endpoints.next(), Outcome::of_login(&call.request, status));
+    }
+
+    /// Counts a request whose client has left, unless its response has been counted.
+    pub(super) fn count_departure(&self, call: &Call<'_>) {
+        let outcome = Outcome::of_departure(&call.request, self.started.elapsed());
+        self.count(call.counted.as_ref(), outcome);
+    }
+
+    fn count(&self, endpoint: Option<&Arc<Endpoint>>, outcome: Option<Outcome>) {
+        if let Some((endpoint, outcome)) = endpoint.zip(outcome) {
             let source = &self.route.origin.source;
-            endpoint.outcomes.count(source, status, fault, Instant::now);
+            endpoint
+                .outcomes
+                .count(source, &self.visit, outcome, Instant::now);
         }
     }
 
@@ -157,12 +170,10 @@ impl Responder<'_> {
         add_date(response);
         let (origin, took) = (&self.route.origin, self.started.elapsed());
         origin.metrics.observe(response.status, took);
-        if let Some(endpoint) = call.counted.take()
-            && is_counted(response.status, &call.request.headers)
-        {
-            let outcomes = &endpoint.outcomes;
-            outcomes.count(&origin.source, response.status, call.fault, Instant::now);
-        }
+        let outcome = self
+            .visit
+            .outcome(&call.request, response, call.fault, took);
+        self.count(call.counted.take().as_ref(), outcome);
         if let Some(path) = &self.logged_path {
             tracing::info!(target: "sampan_ingress::access", ingress = %origin.source.key, client = %call.client,
                 method = %call.request.method, host = ?call.host, ?path, status = response.status.as_u16(), ?took, "request");

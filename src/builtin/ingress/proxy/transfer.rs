@@ -121,7 +121,10 @@ pub(super) async fn run(
                 };
                 call.endpoint = None;
                 match failure {
-                    Failure::Aborted => return Ok(()),
+                    Failure::Aborted => {
+                        responder.count_departure(call);
+                        return Ok(());
+                    }
                     Failure::Status(status) => {
                         call.fault =
                             (status == StatusCode::GATEWAY_TIMEOUT).then_some(Fault::Timeout);

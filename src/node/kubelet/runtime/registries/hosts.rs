@@ -74,8 +74,12 @@ impl Registries {
             }
         }
         let origin = (registry != WILDCARD).then(|| Endpoint::of_registry(registry));
-        let is_origin =
-            |last: &Endpoint| origin.as_ref().map(|o| self.url(o)) == Some(self.url(last));
+        // A port speaks one protocol. A second attempt with HTTPS would only hide the registry's response.
+        let is_origin = |last: &Endpoint| {
+            let has_same_port =
+                last.host == registry && registry.contains(':') && last.path.is_none();
+            has_same_port || origin.as_ref().map(|o| self.url(o)) == Some(self.url(last))
+        };
         let last = mirrors.pop_if(|last| self.mirrors_only || is_origin(last));
 
         let mut lines = vec![MARK.to_owned()];

@@ -63,6 +63,13 @@ configs:
 }
 
 #[test]
+fn a_port_with_plain_http_is_not_tried_with_https() {
+    let registries = parse(r#"mirrors: {"nas.test:5000": {endpoint: ["http://nas.test:5000"]}}"#);
+    let expected = [r#"server = "http://nas.test:5000""#, "[host]"];
+    assert_eq!(lines(&registries, "nas.test:5000"), expected);
+}
+
+#[test]
 fn a_prefix_rewrite_becomes_a_path() {
     let mut registries =
         parse(r#"mirrors: {docker.io: {endpoint: [m.test], rewrite: {"^(.*)$": "hub/$1"}}}"#);

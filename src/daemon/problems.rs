@@ -1,6 +1,9 @@
 //! Connects the list of problems to this server, for the components that show or send it.
 
+use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -12,10 +15,13 @@ use sampan_cluster::ha::store::MemberStore;
 use sampan_diagnose::facts::Fact;
 use sampan_diagnose::{Failure, Query, Source};
 use sampan_net::health::Health;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::controlplane::ControlPlane;
 
 const MAX_LOG_BYTES: usize = 64 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `client` needs the rules that [`sampan_diagnose::problems`] exports.
 pub(crate) fn source(plane: &ControlPlane, client: Client) -> Source {
@@ -32,15 +38,54 @@ pub(crate) fn source(plane: &ControlPlane, client: Client) -> Source {
     Source::in_process(client, Arc::new(routes), &plane.local_url)
 }
 
-/// Like [`source`], and finds the causes that only a log shows. The in-process transport has no streams, so the logs
-/// of the Pods that `client` may read come from their kubelets.
+/// Like [`source`], and finds the causes that only a log or a port shows. The in-process transport has no streams, so the
+/// logs of the Pods that `client` may read come from their kubelets.
 pub(crate) fn source_with_logs(plane: &ControlPlane, client: Client) -> Source {
     let relay = Arc::clone(&plane.relay);
     let reader = client.clone();
-    let logs = move |query: Query| -> BoxFuture<'static, Fact> {
-        Box::pin(log(Arc::clone(&relay), reader.clone(), query))
+    let pods = move |query: Query| -> BoxFuture<'static, Fact> {
+        match query {
+            // Only a node has a route to Pods.
+            Query::Port {
+                namespace,
+                pod,
+                port,
+                ..
+            } if relay.own_node().is_some() => {
+                Box::pin(connect(reader.clone(), namespace, pod, port))
+            }
+            _ => Box::pin(log(Arc::clone(&relay), reader.clone(), query)),
+        }
     };
-    source(plane, client).with_logs(Arc::new(logs))
+    source(plane, client).with_pods(Arc::new(pods))
+}
+
+/// Opens a connection to a Pod and sends nothing. A refusal is worded as the API server's proxy words it.
+async fn connect(client: Client, namespace: String, pod: String, port: i64) -> Fact {
+    let object: Pod = client.get(Some(&namespace), &pod).await?;
+    // The address of a node at another site may be a stranger's here.
+    let is_on_host = object
+        .spec
+        .is_some_and(|spec| spec.host_network == Some(true));
+    let address = object
+        .status
+        .and_then(|status| status.pod_ip?.parse::<IpAddr>().ok());
+    let address = address.filter(|address| !is_on_host && sampan_diagnose::is_remote(*address));
+    let Some(socket) = address.zip(u16::try_from(port).ok()) else {
+        return Err(Failure::Unreachable(format!(
+            "Pod {pod} has no address of its own"
+        )));
+    };
+
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect(socket)).await {
+        Ok(Ok(_)) => Ok(serde_json::Value::Null),
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+            let text = "error trying to reach service: cannot connect: connection refused";
+            Err(Failure::Status(503, text.to_owned()))
+        }
+        Ok(Err(error)) => Err(Failure::Unreachable(error.to_string())),
+        Err(_) => Err(Failure::Timeout(CONNECT_TIMEOUT)),
+    }
 }
 
 async fn log(relay: Arc<Relay>, client: Client, query: Query) -> Fact {

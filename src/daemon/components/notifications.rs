@@ -18,7 +18,7 @@ use crate::server::ServerHost;
 
 const STATE: &[&str] = &[
     "create,patch apiextensions.k8s.io customresourcedefinitions notificationstates.notify.sampan.io",
-    "get - endpoints",
+    "get - configmaps,endpoints",
     "get,create,update notify.sampan.io notificationstates",
 ];
 const TARGETS: &[&str] = &["list,watch - secrets sampan-notify"];

@@ -16,6 +16,9 @@ const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 const RECENT_LOG: &str = "sinceSeconds=120&tailLines=20";
 const MAX_LOG_BYTES: usize = 256 << 10;
 
+/// The name of a field of events, and a value to select by.
+pub type EventField = (&'static str, &'static str);
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Query {
     /// Kind, namespace and name.
@@ -35,7 +38,7 @@ pub enum Query {
         previous: bool,
         lines: u32,
     },
-    /// One HTTP request through the API server, to see whether anything listens.
+    /// Whether anything listens: one HTTP request through the API server, or a bare connection inside a server.
     Port {
         namespace: String,
         pod: String,
@@ -70,19 +73,21 @@ pub enum Query {
     Resolve(String),
     /// A search domain of this machine under which every name resolves.
     SearchWildcard,
-    /// The events that the built-in ingress has recorded in a namespace, or in all.
-    IngressEvents(String),
+    /// The events with a field of this value, in a namespace or in all.
+    Events(EventField, String),
 }
 
 impl Query {
     /// `None` if it is no request to the API server.
     pub(crate) fn path(&self) -> Option<String> {
         let encoded = |text: &str| utf8_percent_encode(text, SEGMENT).to_string();
-        let list = |kind: Kind, namespace: &str| match kind.resource() {
-            (group, plural, true) if !namespace.is_empty() => {
-                format!("{group}/namespaces/{}/{plural}", encoded(namespace))
-            }
-            (group, plural, _) => format!("{group}/{plural}"),
+        let collection = |group: &str, plural: &str, namespace: &str| match namespace {
+            "" => format!("{group}/{plural}"),
+            _ => format!("{group}/namespaces/{}/{plural}", encoded(namespace)),
+        };
+        let list = |kind: Kind, namespace: &str| {
+            let (group, plural, _) = kind.resource();
+            collection(group, plural, kind.scope(namespace))
         };
         let object = |kind, namespace, name| format!("{}/{}", list(kind, namespace), encoded(name));
         Some(match self {
@@ -119,16 +124,18 @@ impl Query {
                 encoded(name)
             ),
             Self::Discovery(path) => path.split('/').map(encoded).collect::<Vec<_>>().join("/"),
-            Self::Owner(resource, namespace, name) => match resource.is_namespaced {
-                true => format!(
-                    "{}/namespaces/{}/{}/{}",
-                    resource.path,
-                    encoded(namespace),
-                    resource.plural,
+            Self::Owner(resource, namespace, name) => {
+                let scope = if resource.is_namespaced {
+                    namespace
+                } else {
+                    ""
+                };
+                format!(
+                    "{}/{}",
+                    collection(&resource.path, &resource.plural, scope),
                     encoded(name)
-                ),
-                false => format!("{}/{}/{}", resource.path, resource.plural, encoded(name)),
-            },
+                )
+            }
             Self::RecentLog {
                 namespace,
                 pod,
@@ -149,11 +156,10 @@ impl Query {
                 if *is_tls { "https" } else { "http" },
                 encoded(pod)
             ),
-            Self::IngressEvents(namespace) => format!(
-                "{}?fieldSelector=reportingComponent%3D{}",
-                list(Kind::Event, namespace),
-                sampan_ingress::traffic::COMPONENT
-            ),
+            Self::Events((field, value), namespace) => {
+                let events = list(Kind::Event, namespace);
+                format!("{events}?fieldSelector={field}%3D{value}")
+            }
             Self::LocalDisk | Self::Probe(_) | Self::Resolve(_) | Self::SearchWildcard => {
                 return None;
             }
@@ -170,7 +176,7 @@ impl Query {
                 | Self::Named(..)
                 | Self::Discovery(_)
                 | Self::Owner(..)
-                | Self::IngressEvents(_)
+                | Self::Events(..)
         )
     }
 
@@ -214,7 +220,7 @@ impl fmt::Display for Query {
             Self::Probe(probe) => write!(out, "a request for {}", probe.url),
             Self::Resolve(host) => write!(out, "the addresses of {host}"),
             Self::SearchWildcard => out.write_str("the search domains of this machine"),
-            Self::IngressEvents(_) => out.write_str("the events of the ingress"),
+            Self::Events((field, value), _) => write!(out, "the events with {field} {value}"),
             Self::LocalDisk => out.write_str("the files on this machine's disk"),
         }
     }

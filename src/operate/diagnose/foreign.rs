@@ -46,6 +46,41 @@ pub(crate) enum Sign {
 /// Before the useful part of runc's errors.
 pub(crate) const RUNC_PREFIX: &str = "container process: ";
 
+/// The signals that end a program. It then has the exit code 128 plus the signal's number.
+const SIGNALS: [(i64, &str); 13] = [
+    (1, "SIGHUP"),
+    (2, "SIGINT"),
+    (3, "SIGQUIT"),
+    (4, "SIGILL: the program needs a newer CPU"),
+    (5, "SIGTRAP"),
+    (6, "SIGABRT: the program has aborted"),
+    (7, "SIGBUS: a mapped file or /dev/shm is full or damaged"),
+    (8, "SIGFPE: an arithmetic error"),
+    (9, "SIGKILL"),
+    (11, "SIGSEGV: a segmentation fault"),
+    (13, "SIGPIPE"),
+    (15, "SIGTERM"),
+    (31, "SIGSYS: a forbidden system call"),
+];
+
+/// What an exit code means, in parentheses after a space; empty for a program's own code.
+pub(crate) fn exit_meaning(code: i64) -> String {
+    let signal = SIGNALS.iter().find(|(number, _)| 128 + number == code);
+    match (code, signal) {
+        (126, _) => " (its command is not executable)".to_owned(),
+        (127, _) => " (command not found)".to_owned(),
+        (_, Some((_, name))) => format!(" ({name})"),
+        (_, None) => String::new(),
+    }
+}
+
+/// Whether a line of a log is a frame of a stack trace, which would push the error itself out of sight.
+pub(crate) fn is_stack_frame(line: &str) -> bool {
+    let starts = ["at ", "File \"", "from ", "... "];
+    let text = line.trim_start();
+    text.len() < line.len() && starts.iter().any(|start| text.starts_with(start))
+}
+
 /// The origin, alternatives in lower case (`*` stands for any text), the sign and its explanation. The first match counts.
 #[rustfmt::skip]
 const TEXTS: &[(Origin, &[&str], Sign, &str)] = {
@@ -56,7 +91,7 @@ const TEXTS: &[(Origin, &[&str], Sign, &str)] = {
     (ImagePull, &["repository does not exist"], Sign::Other, "it does not exist, or the registry wants a pull secret"),
     (ImagePull, &["unauthorized", "authorization failed", "no basic auth", "403 forbidden", "denied"], Sign::Other, "the registry wants credentials from a valid pull secret"),
     (ImagePull, &["not found", "manifest unknown"], Sign::Other, "it was not found in the registry"),
-    (ImagePull, &["http response to https"], Sign::Other, "the registry speaks plain HTTP, which registries.yaml must allow"),
+    (ImagePull, &["http response to https", "not look like a tls handshake"], Sign::Other, "the registry speaks plain HTTP, which registries.yaml must allow; if it does, the image or its tag is missing"),
     (ImagePull, &["x509", "tls:"], Sign::Other, "the registry's TLS is missing or not trusted"),
     (ImagePull, &["no such host", "server misbehaving", "failure in name resolution", "lookup *:53"], Sign::Other, "the node cannot reach the registry, whose name does not resolve there (`sampan image import` needs none)"),
     (ImagePull, &["dial tcp", "timeout", "unreachable"], Sign::Other, "the node cannot reach the registry (`sampan image import` needs none)"),
@@ -99,7 +134,7 @@ const TEXTS: &[(Origin, &[&str], Sign, &str)] = {
     (CertificateIssuer, &["(staging)", "fake le "], Sign::Other, "a staging CA, which no browser trusts"),
     (Origin::MissingFile, &["no such file", "not found", "enoent", "cannot find", "can't open", "does not exist"], Sign::Other, ""),
     (Origin::MissingVariable, &["not set", "must be set", "is required", "required*variable", "is missing", "missing*env", "missing*variable", "must specify", "need to specify", "unbound variable", "keyerror"], Sign::Other, ""),
-    (Origin::BadPort, &["tcp://", "'tcp'", "\"tcp\"", "valid port", "bad port", "port number", "port must be", "parse port"], Sign::Other, ""),
+    (Origin::BadPort, &["'tcp'", "\"tcp\"", "valid port", "bad port", "port number", "port must be", "parse port"], Sign::Other, ""),
     (Origin::Listening, &["listen", "running on", "running at", "serving on", "serving at", "serving http", "started on", "started at", "bound to"], Sign::Other, ""),
     (Origin::Starting, &["migrat", "initializing", "initialising", "loading", "waiting for", "starting", "upgrading", "downloading", "recovery"], Sign::Other, ""),
     (Origin::ErrorLine, &["error", "exception", "fatal", "panic", "fail", "denied", "forbidden", "invalid", "reject", "not allowed"], Sign::Other, ""),

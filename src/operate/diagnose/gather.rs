@@ -22,6 +22,7 @@ use crate::kind::{Kind, Subject, SubjectError};
 use crate::probe::{self, Prober};
 use crate::problems::ProblemList;
 use crate::reader::{Need, Pending};
+use crate::relay::Relay;
 use crate::report::{Diagnosis, Overview};
 use crate::rules;
 use crate::url::Url;
@@ -98,11 +99,11 @@ impl Source {
         }
     }
 
-    /// Lets a component read the last log lines of failing containers, by responding to [`Query::Log`]. It must then
-    /// show only what a [`Problem`](crate::problems::Problem) serializes.
-    pub fn with_logs(mut self, logs: ServerRoutes) -> Self {
+    /// Lets a component reach Pods, by responding to [`Query::Log`] and [`Query::Port`]. It must then show only what a
+    /// [`Problem`](crate::problems::Problem) serializes.
+    pub fn with_pods(mut self, pods: ServerRoutes) -> Self {
         if let Backend::InProcess(server) = &mut self.backend {
-            server.logs = Some(logs);
+            server.pods = Some(Relay::new(pods));
         }
         self
     }

@@ -1,5 +1,5 @@
-//! Facts for a component inside the server. It reads objects and the server's own health, and logs only if it
-//! is given a way to. It reads no Secret and sends no probe.
+//! Facts for a component inside the server. It reads objects and the server's own health, and reaches Pods only if it
+//! is given a way to. It reads no Secret and sends no request to an app.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -17,14 +17,13 @@ use crate::facts::{Fact, Failure, Query};
 use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::problems::{ProblemList, Severity};
+use crate::relay::Relay;
 use crate::report::Overview;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a list is reused while no object changes. Time alone ends a grace period, or makes a backup overdue.
 const CALM_TTL: Duration = Duration::from_secs(300);
 const UNSETTLED_TTL: Duration = Duration::from_secs(30);
-/// How long a log is reused. Its node may pay for every byte.
-const LOG_TTL: Duration = Duration::from_secs(60);
 
 /// Responds to [`Query::Readyz`], [`Query::ReadyzCheck`] and [`Query::Members`], which need no quorum.
 pub type ServerRoutes = Arc<dyn Fn(Query) -> BoxFuture<'static, Fact> + Send + Sync>;
@@ -35,9 +34,7 @@ pub(crate) type Digests = Mutex<BTreeMap<Query, u64>>;
 pub(crate) struct InProcess {
     client: Client,
     routes: ServerRoutes,
-    pub(crate) logs: Option<ServerRoutes>,
-    /// Each with its expiry.
-    cached_logs: Mutex<BTreeMap<Query, (Instant, Value)>>,
+    pub(crate) pods: Option<Relay>,
     last: Mutex<Option<Arc<Evaluation>>>,
 }
 
@@ -59,16 +56,15 @@ impl InProcess {
         Self {
             client,
             routes,
-            logs: None,
-            cached_logs: Mutex::default(),
+            pods: None,
             last: Mutex::default(),
         }
     }
 
     pub(crate) async fn fetch(&self, query: Query, digests: Option<&Digests>) -> Fact {
-        // A log has no digest: the status of its Pod changes when the container fails again.
-        if let (Query::Log { .. }, Some(logs)) = (&query, &self.logs) {
-            return self.log(logs, query).await;
+        // These have no digest. The list expires instead.
+        if let (Query::Log { .. } | Query::Port { .. }, Some(pods)) = (&query, &self.pods) {
+            return pods.fetch(query).await;
         }
         let response = self.request(&query).await;
         if let Some(digests) = digests {
@@ -90,18 +86,6 @@ impl InProcess {
         let mut all = json!({});
         all["items"] = Value::Array(items);
         Ok(all)
-    }
-
-    async fn log(&self, logs: &ServerRoutes, query: Query) -> Fact {
-        let cached = self.cached_logs.lock().get(&query).cloned();
-        if let Some((_, text)) = cached.filter(|(expiry, _)| Instant::now() < *expiry) {
-            return Ok(text);
-        }
-        let response = timeout(TIMEOUT, logs(query.clone())).await;
-        let text = response.unwrap_or(Err(Failure::Timeout(TIMEOUT)))?;
-        let entry = (Instant::now() + LOG_TTL, text.clone());
-        self.cached_logs.lock().insert(query, entry);
-        Ok(text)
     }
 
     async fn request(&self, query: &Query) -> Result<Response, Failure> {
@@ -130,9 +114,9 @@ impl InProcess {
                 let named = ListParams::fields(format!("metadata.name={name}"));
                 (*kind, "", named)
             }
-            Query::IngressEvents(namespace) => {
-                let own = format!("reportingComponent={}", sampan_ingress::traffic::COMPONENT);
-                (Kind::Event, namespace.as_str(), ListParams::fields(own))
+            Query::Events((field, value), namespace) => {
+                let selected = ListParams::fields(format!("{field}={value}"));
+                (Kind::Event, namespace.as_str(), selected)
             }
             _ => return Err(Failure::not_requested()),
         };
@@ -142,18 +126,13 @@ impl InProcess {
     }
 
     pub(crate) fn remember(&self, overview: &Overview, digests: &Digests) {
-        let now = Instant::now();
-        self.cached_logs
-            .lock()
-            .retain(|_, (expiry, _)| now < *expiry);
-
         let list = overview.list.clone();
         let is_calm = list.in_progress.is_empty()
             && (list.problems.iter()).all(|one| one.severity == Severity::Warning);
         let evaluation = Evaluation {
             list,
             digests: std::mem::take(&mut *digests.lock()),
-            expiry: now + if is_calm { CALM_TTL } else { UNSETTLED_TTL },
+            expiry: Instant::now() + if is_calm { CALM_TTL } else { UNSETTLED_TTL },
         };
         let is_whole =
             overview.list.is_complete && evaluation.digests.contains_key(&Query::Members);

@@ -174,6 +174,11 @@ Self::NotificationState => ("/apis/notify.sampan.io/v1", "notificationstates", f
         }
     }
 
+    /// The namespace in which to list it: none for a cluster-scoped kind.
+    pub(crate) fn scope(self, namespace: &str) -> &str {
+        if self.resource().2 { namespace } else { "" }
+    }
+
     pub(crate) fn lowercase(self) -> String {
         match self {
             Self::Other(resource) if !resource.group().is_empty() => {
@@ -250,11 +255,7 @@ impl Subject {
             true => check_name(namespace)?,
             false => "",
         };
-        Ok(Self {
-            kind,
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-        })
+        Ok(Self::named(kind, namespace, name))
     }
 
     /// Reads a command line, where `KIND NAME` is `KIND/NAME`, as with kubectl.
@@ -268,12 +269,17 @@ impl Subject {
         }
     }
 
-    pub(crate) fn of(kind: Kind, object: &Value) -> Self {
+    /// For names that come from the API server, and need no check.
+    pub(crate) fn named(kind: Kind, namespace: &str, name: &str) -> Self {
         Self {
             kind,
-            namespace: object.namespace().to_owned(),
-            name: object.name().to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
         }
+    }
+
+    pub(crate) fn of(kind: Kind, object: &Value) -> Self {
+        Self::named(kind, object.namespace(), object.name())
     }
 
     /// `pod/web -n default`, for commands.

@@ -17,6 +17,7 @@ pub mod kind;
 mod probe;
 pub mod problems;
 mod reader;
+mod relay;
 pub mod report;
 mod rules;
 #[cfg(test)]
@@ -28,4 +29,5 @@ pub use gather::Source;
 pub use in_process::ServerRoutes;
 pub use kind::{Kind, Subject};
 pub use report::{Diagnosis, Layer, Overview};
+pub use rules::requests::is_remote;
 pub use url::Url;

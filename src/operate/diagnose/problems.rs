@@ -90,6 +90,9 @@ pub struct Problem {
     pub next: String,
     /// All that it affects has [`SILENCE_ANNOTATION`]: it is listed, but no message is sent.
     pub silenced: bool,
+    /// The cause says what fails, but not why. A later list may know more.
+    #[serde(skip)]
+    pub is_symptom: bool,
     /// The cause with the log lines that it quotes. It must not leave the cluster.
     #[serde(skip)]
     pub detail: String,
@@ -121,6 +124,7 @@ impl Problem {
             since: None,
             next: next.into(),
             silenced: false,
+            is_symptom: false,
             evidence: Vec::new(),
             report: String::new(),
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::facts::{Fact, Facts, Failure, Query};
+use crate::facts::{EventField, Fact, Facts, Failure, Query};
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::report::{Diagnosis, Finding, Layer, State, Step};
@@ -229,6 +229,11 @@ impl<'a> Reader<'a> {
         self.lookup((kind, namespace, name), Need::Required)
     }
 
+    /// `None` if the object does not exist or cannot be read.
+    pub(crate) fn find(&self, kind: Kind, namespace: &str, name: &str) -> Option<&'a Value> {
+        self.lookup((kind, namespace, name), Need::Detail).ok()?
+    }
+
     /// Inside a server one list of each kind serves all namespaces, which halves the memory.
     fn items(&self, kind: Kind, namespace: &str, need: Need) -> Result<&'a [Value], MissingFact> {
         if self.facts.is_passive {
@@ -262,6 +267,13 @@ impl<'a> Reader<'a> {
         let mut events: Vec<&Value> = all.iter().rev().filter(is_about).collect();
         events.sort_by_cached_key(|event| std::cmp::Reverse(event_time(event)));
         events
+    }
+
+    /// The events with a field of this value. Unlike all events, these rarely change.
+    pub(crate) fn events_with(&self, field: EventField, namespace: &str) -> &'a [Value] {
+        let scope = if self.facts.is_passive { "" } else { namespace };
+        let list = self.read(Query::Events(field, scope.to_owned()), Need::Detail);
+        list.map_or(&[], |list| in_namespace(list.list("items"), namespace))
     }
 
     /// Qualifies a cause that was reached by ruling out `others`, which only events show.

@@ -91,6 +91,8 @@ pub(crate) struct Listing {
     pub(crate) since: Option<i64>,
     /// It is no problem for this many seconds after the last change of its object.
     pub(crate) grace: Option<i64>,
+    /// It says what fails, but not yet why.
+    pub(crate) is_symptom: bool,
 }
 
 impl Finding {
@@ -108,6 +110,7 @@ impl Finding {
                 is_intended: false,
                 since: None,
                 grace: None,
+                is_symptom: false,
             },
         }
     }
@@ -132,6 +135,7 @@ impl Finding {
     /// For a state that every start or rollout passes through.
     pub(crate) fn grace(mut self, seconds: i64) -> Self {
         self.listing.grace = Some(seconds);
+        self.listing.is_symptom = true;
         self
     }
 

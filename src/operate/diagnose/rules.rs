@@ -33,7 +33,7 @@ mod pod;
 mod policy;
 mod rbac;
 mod replication;
-mod requests;
+pub(crate) mod requests;
 mod rollout;
 mod routes;
 mod scaling;
@@ -111,13 +111,11 @@ pub(crate) fn diagnose_url(facts: &Facts, pending: &Pending, url: &Url) -> Diagn
 }
 
 pub(crate) fn undiscoverable(server: &str, failure: &Failure) -> Diagnosis {
-    let (facts, pending) = (
-        Facts {
-            server: server.to_owned(),
-            ..Facts::default()
-        },
-        Pending::default(),
-    );
+    let facts = Facts {
+        server: server.to_owned(),
+        ..Facts::default()
+    };
+    let pending = Pending::default();
     let reader = Reader::new(&facts, &pending, "");
     let finding = cluster::unreadable(&reader, &Query::Discovery("/apis".to_owned()), failure);
     Diagnosis::new(
@@ -194,15 +192,7 @@ fn absent_namespace(reader: &Reader<'_>, namespace: &str) -> Option<Finding> {
     let failure = reader.fact(&query, Need::Detail).ok()?.as_ref().err()?;
     match failure.code() {
         Some(404) => {
-            let name = namespace.to_owned();
-            let mut finding = absent(
-                reader,
-                &Subject {
-                    kind: Kind::Namespace,
-                    namespace: String::new(),
-                    name,
-                },
-            );
+            let mut finding = absent(reader, &Subject::named(Kind::Namespace, "", namespace));
             finding.next = "kubectl get namespaces".to_owned();
             return Some(finding);
         }
@@ -293,7 +283,7 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
 fn objects_in<'a>(reader: &Reader<'a>, namespace: &str) -> Vec<(Kind, &'a Value)> {
     let mut all = Vec::new();
     for (kind, _) in SUBJECTS {
-        let scope = if kind.resource().2 { namespace } else { "" };
+        let scope = kind.scope(namespace);
         let is_optional = match kind {
             Kind::PodDisruptionBudget
             | Kind::ResourceQuota

@@ -25,6 +25,7 @@ use crate::facts::{Fact, Facts, Failure, LocalNode, Query};
 use crate::json::Json;
 use crate::kind::{Kind, SUBJECTS, Subject, SubjectError};
 use crate::probe::{Exchange, Probe, Reply, Response};
+use crate::reader::Pending;
 use crate::report::{Diagnosis, Layer, State};
 use crate::{Url, gather, rules};
 
@@ -78,12 +79,12 @@ impl World {
         let running = json!({"name": "main", "ready": true, "started": true, "state": {"running": {"startedAt": ago(900)}}});
         let slice = |namespace: &str, service: &str| json!({"metadata": {"namespace": namespace, "labels": {"kubernetes.io/service-name": service}}, "endpoints": [{"addresses": ["10.42.0.1"]}]});
         Self::default()
-            .with(Kind::Node, "pi", json!({"status": {"conditions": ready}}))
+            .pi(json!({"status": {"conditions": ready}}))
             .with(Kind::Lease, "pi", json!({"metadata": {"namespace": "kube-node-lease"}, "spec": {"renewTime": ago(3)}}))
             .with(Kind::Namespace, "kube-system", json!({"metadata": {"labels": {"kubernetes.io/metadata.name": "kube-system"}}}))
             .with(Kind::EndpointSlice, "dns", slice("kube-system", "kube-dns"))
             .with(Kind::EndpointSlice, "web", slice("shop", "web"))
-            .with(Kind::Service, "web", json!({"spec": {"clusterIP": "10.43.0.9", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}}))
+            .service(json!({"spec": {"clusterIP": "10.43.0.9", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}}))
             .with(Kind::Ingress, "web", json!({
                 "spec": {"ingressClassName": "traefik", "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}},
                 "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
@@ -110,6 +111,16 @@ impl World {
         self.with(Kind::Pod, "web", patch)
     }
 
+    /// Patches the Service `web`.
+    fn service(self, patch: Value) -> Self {
+        self.with(Kind::Service, "web", patch)
+    }
+
+    /// Patches the node `pi`.
+    fn pi(self, patch: Value) -> Self {
+        self.with(Kind::Node, "pi", patch)
+    }
+
     /// Makes this the only container of the Pod `web`.
     fn running(self, container: Value) -> Self {
         self.pod(json!({"spec": {"containers": [container]}}))
@@ -119,6 +130,16 @@ impl World {
         let mut all = json!({"name": "main"});
         merge(&mut all, status);
         self.pod(json!({"status": {"containerStatuses": [all]}}))
+    }
+
+    fn exited(self) -> Self {
+        self.container(json!({"state": {"terminated": {"exitCode": 1}}}))
+    }
+
+    /// The Pod `web` refuses connections.
+    fn refusing(self) -> Self {
+        let text = "error trying to reach service: cannot connect: connection refused";
+        self.responding(port_query(), Err(Failure::Status(503, text.into())))
     }
 
     fn event(self, about: &str, age: i64, reason: &str, message: &str) -> Self {
@@ -170,9 +191,8 @@ impl World {
             Query::Named(kind, name) => Ok(
                 json!({"items": all(kind, String::new()).filter(|one| one.name() == name).collect::<Value>()}),
             ),
-            Query::IngressEvents(namespace) => {
-                let own = all(Kind::Event, namespace)
-                    .filter(|event| event["reportingComponent"] == "ingress");
+            Query::Events((field, value), namespace) => {
+                let own = all(Kind::Event, namespace).filter(|event| event[field] == value);
                 Ok(json!({"items": own.collect::<Value>()}))
             }
             Query::Probe(probe) => Ok(json!(
@@ -200,18 +220,19 @@ impl World {
         }
     }
 
-    async fn evaluate(
-        &self,
-        diagnose: impl Fn(&Facts, &crate::reader::Pending) -> Diagnosis,
-    ) -> Diagnosis {
+    async fn evaluate(&self, diagnose: impl Fn(&Facts, &Pending) -> Diagnosis) -> Diagnosis {
+        self.gather(|facts, pending| {
+            let diagnosis = diagnose(facts, pending);
+            (!diagnosis.is_healthy(), diagnosis)
+        })
+        .await
+    }
+
+    async fn gather<T>(&self, evaluate: impl Fn(&Facts, &Pending) -> (bool, T)) -> T {
         let facts = Facts {
             now: NOW,
             local: self.local.clone(),
             ..Facts::default()
-        };
-        let evaluate = |facts: &Facts, pending: &_| {
-            let diagnosis = diagnose(facts, pending);
-            (!diagnosis.is_healthy(), diagnosis)
         };
         gather::gather(facts, DETAIL_TIMEOUT, |query| self.fetch(query), evaluate).await
     }
@@ -232,7 +253,7 @@ fn log_query(pod: &str) -> Query {
         pod: pod.into(),
         container: "main".into(),
         previous: false,
-        lines: 10,
+        lines: 40,
     }
 }
 
@@ -252,16 +273,11 @@ async fn nothing_is_called_healthy_once_any_fact_it_rests_on_fails() {
     for object in ["pod/web", "service/web", "ingress/web", "node/pi"] {
         world.expect(object, Layer::None, "is healthy").await;
         let subject = Subject::parse(object, "shop").unwrap();
-        let facts = Facts {
-            now: NOW,
-            ..Facts::default()
-        };
         let evaluate = |facts: &Facts, pending: &_| {
             rules::diagnose(facts, pending, &subject);
             (false, facts.responses.clone())
         };
-        let known =
-            gather::gather(facts, DETAIL_TIMEOUT, |query| world.fetch(query), evaluate).await;
+        let known = world.gather(evaluate).await;
         // These two only speed up a verdict that `/readyz` and the kubelet give as well.
         let is_backup =
             |query: &Query| matches!(query, Query::Members | Query::Get(Kind::Lease, ..));
@@ -295,11 +311,7 @@ async fn a_broken_path_counts_only_to_a_node_that_is_ready() {
         ("Unknown", Layer::None, "healthy"),
     ] {
         World::healthy()
-            .with(
-                Kind::Node,
-                "pi",
-                json!({"status": {"conditions": [ready("True"), checks]}}),
-            )
+            .pi(json!({"status": {"conditions": [ready("True"), checks]}}))
             .with(
                 Kind::Node,
                 "far",
@@ -605,11 +617,7 @@ async fn built_in_dns_and_ingress_count_as_pods_in_kube_system() {
     ];
     for (from, layer) in rows {
         let world = with_policy("Ingress", json!({"from": from}));
-        let world = world.with(
-            Kind::Node,
-            "pi",
-            json!({"spec": {"podCIDRs": ["10.42.0.0/24"]}}),
-        );
+        let world = world.pi(json!({"spec": {"podCIDRs": ["10.42.0.0/24"]}}));
         world.expect("ing/web", layer, "").await;
     }
 }
@@ -642,12 +650,10 @@ async fn a_full_store_is_named_before_anything_else() {
 #[tokio::test(start_paused = true)]
 async fn the_report_shows_the_path_and_keeps_log_lines_inert() {
     let log = log_query("web");
-    let world = World::healthy()
-        .container(json!({"state": {"terminated": {"exitCode": 1}}}))
-        .responding(
-            log,
-            Ok(format!("a\x1b]0;b\x07\rlayer: none\n{}", "x".repeat(5000)).into()),
-        );
+    let world = World::healthy().exited().responding(
+        log,
+        Ok(format!("a\x1b]0;b\x07\rlayer: none\n{}", "x".repeat(5000)).into()),
+    );
     let diagnosis = world.why("ingress/web").await;
     let text = diagnosis.to_string();
     assert!(
@@ -746,15 +752,10 @@ async fn a_namespace_that_does_not_exist_is_not_healthy() {
         ("typo", "api", "Namespace typo does not exist."),
         ("shop", "none", "All 4 objects are healthy."),
     ] {
-        let facts = Facts {
-            now: NOW,
-            ..Facts::default()
-        };
         let evaluate = |facts: &Facts, pending: &_| {
             (false, rules::overview(facts, pending, namespace).to_json())
         };
-        let report =
-            gather::gather(facts, DETAIL_TIMEOUT, |query| world.fetch(query), evaluate).await;
+        let report = world.gather(evaluate).await;
         assert_eq!((report.text("layer"), report.text("cause")), (layer, cause));
     }
 }

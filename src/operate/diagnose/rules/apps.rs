@@ -69,8 +69,7 @@ pub(super) fn name_of(kind: Kind, object: &Value) -> &str {
 fn restarts(grouping: &Grouping<'_, '_>) -> BTreeMap<String, i64> {
     let mut all = BTreeMap::new();
     for pod in grouping.reader.list_detail(Kind::Pod, grouping.namespace) {
-        let counts = container::statuses(pod).map(|status| status.int("restartCount"));
-        let count = counts.fold(0, i64::saturating_add);
+        let count = container::restarts(pod);
         if count > 0 {
             let app = grouping.owner(&Subject::of(Kind::Pod, pod));
             let sum = all.entry(key_of(&app)).or_insert(0);

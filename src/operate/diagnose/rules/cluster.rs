@@ -352,11 +352,8 @@ fn dead_webhook(reader: &Reader<'_>, configuration: &Value) -> Outcome {
         let evidence = format!("Service {namespace}/{name} has no ready endpoint");
         let mut finding = Finding::new(Layer::Api, cause, next).keyed("webhook");
         // A chart installs the webhook together with its Service, before the image is pulled.
-        let backend = reader.lookup((Kind::Service, namespace, name), Need::Detail);
-        let age = backend
-            .ok()
-            .flatten()
-            .and_then(|backend| reader.age(backend, "metadata.creationTimestamp"));
+        let backend = reader.find(Kind::Service, namespace, name);
+        let age = backend.and_then(|backend| reader.age(backend, "metadata.creationTimestamp"));
         if age.is_some_and(|age| age < ROLLOUT_SECONDS) {
             finding = finding.grace(i64::MAX);
         }

@@ -6,7 +6,7 @@ use sampan_reasons::kubelet::{
 use serde_json::Value;
 
 use super::listening::{self, Listener};
-use super::{kubectl, logs, suspects};
+use super::{environment, kubectl, logs, service, suspects};
 use crate::facts::Query;
 use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, event_time, join, plain};
@@ -14,7 +14,11 @@ use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader};
 use crate::report::{Finding, Layer, QUICK_SECONDS, ROLLOUT_SECONDS, private};
 
-const LOG_LINES: u32 = 10;
+/// Of the lines that are read, this many last ones count that are no frames of a stack trace.
+const LOG_LINES: usize = 10;
+const READ_LINES: u32 = 40;
+/// A worker that ends with success after this long is meant to be started again.
+const MIN_WORK_SECONDS: i64 = 5;
 /// A restarted container that has run so much longer than it did before has recovered: after one restart, after more.
 const RECOVERY_SECONDS: [i64; 2] = [10, 30];
 /// The kubelet forgets its back-off after this.
@@ -43,6 +47,18 @@ pub(super) fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
     init.chain(pod.list("status.containerStatuses"))
 }
 
+/// Of all containers of a Pod.
+pub(super) fn restarts(pod: &Value) -> i64 {
+    let counts = statuses(pod).map(|status| status.int("restartCount"));
+    counts.fold(0, i64::saturating_add)
+}
+
+/// The init containers and the others.
+pub(super) fn specs(pod: &Value) -> impl Iterator<Item = &Value> + Clone {
+    let main = pod.list("spec.containers").iter();
+    main.chain(pod.list("spec.initContainers"))
+}
+
 /// A reboot of the node ends containers for an unknown reason.
 pub(super) fn is_reboot(exit: &Value) -> bool {
     ["Unknown", "ContainerStatusUnknown"].contains(&exit.text("reason"))
@@ -53,10 +69,9 @@ fn read_lines<'a>(reader: &Reader<'a>, query: Query) -> Vec<&'a str> {
         .read(query, Need::Detail)
         .ok()
         .and_then(Value::as_str);
-    text.unwrap_or_default()
-        .lines()
-        .filter(|line| !line.trim().is_empty())
-        .collect()
+    let lines = text.unwrap_or_default().lines();
+    let lines = lines.filter(|line| !line.trim().is_empty() && !foreign::is_stack_frame(line));
+    lines.collect()
 }
 
 fn containers(pod: &Value) -> impl Iterator<Item = Container<'_>> {
@@ -142,16 +157,15 @@ impl<'a> Container<'a> {
     }
 
     fn log<'r>(&self, reader: &Reader<'r>, previous: bool) -> Vec<&'r str> {
-        read_lines(
-            reader,
-            Query::Log {
-                namespace: self.pod.namespace().to_owned(),
-                pod: self.pod.name().to_owned(),
-                container: self.spec.text("name").to_owned(),
-                previous,
-                lines: LOG_LINES,
-            },
-        )
+        let query = Query::Log {
+            namespace: self.pod.namespace().to_owned(),
+            pod: self.pod.name().to_owned(),
+            container: self.spec.text("name").to_owned(),
+            previous,
+            lines: READ_LINES,
+        };
+        let mut lines = read_lines(reader, query);
+        lines.split_off(lines.len().saturating_sub(LOG_LINES))
     }
 
     /// Adds the last log lines as evidence, and what they explain.
@@ -180,21 +194,16 @@ impl<'a> Container<'a> {
                     .then(|| self.waiting_evidence()),
             )
             .all(message);
+        // While it waits for its restart, the run that has failed is still the latest.
+        let previous = self.status.has("state.running");
         let lines = self.log(reader, previous);
         // The last log lines of a killed program are unrelated to the cause.
         if reason == "OOMKilled" {
             return finding.all(lines.iter().map(|line| format!("log: {line}")));
         }
         if layer == Layer::Container && lines.iter().all(|line| logs::sign(line).is_none()) {
-            let variable = logs::missing_variable(self.spec, &lines);
-            finding
-                .cause
-                .extend(variable.map(|name| format!("; its log asks for the variable {name}")));
-            finding.cause.extend(
-                lines
-                    .last()
-                    .map(|line| logs::quoting("; its last log line:", line)),
-            );
+            let quote = |line: &&str| logs::quoting("; its last log line:", line);
+            finding.cause.extend(lines.last().map(quote));
         }
         self.with_log(reader, previous, finding)
     }
@@ -245,11 +254,11 @@ impl<'a> Container<'a> {
             .iter()
             .map(|port| port.int("containerPort"))
             .collect();
-        let number = super::service::resolve_port(self.pod, target, "TCP");
+        let number = service::resolve_port(self.pod, target, "TCP");
         let status = PROBE_STATUS.find(output).map(|[status]| status);
         let failure = foreign::recognize(Origin::Connection, output);
         let log = match failure {
-            Some((Sign::Refused, _)) => self.log(reader, self.status.has("state.waiting")),
+            Some((Sign::Refused, _)) => self.log(reader, false),
             _ => Vec::new(),
         };
         if let (Some((Sign::Refused, why)), Some(number)) = (failure, number)
@@ -463,21 +472,8 @@ fn missing_pull_secret<'a>(reader: &Reader<'_>, pod: &'a Value) -> Option<&'a st
 /// The first ConfigMap, Secret or key that a container's environment needs and lacks.
 fn missing_variable(reader: &Reader<'_>, container: &Container<'_>) -> Option<(Kind, String)> {
     let namespace = container.pod.namespace();
-    let single = container.spec.list("env").iter().flat_map(|one| {
-        [
-            (Kind::ConfigMap, one.at("valueFrom.configMapKeyRef")),
-            (Kind::Secret, one.at("valueFrom.secretKeyRef")),
-        ]
-    });
-    let whole = container.spec.list("envFrom").iter().flat_map(|one| {
-        [
-            (Kind::ConfigMap, &one["configMapRef"]),
-            (Kind::Secret, &one["secretRef"]),
-        ]
-    });
-    let mut references = whole
-        .chain(single)
-        .filter(|(_, one)| one.is_object() && one["optional"] != true);
+    let all = environment::references(container.spec);
+    let mut references = all.filter(|(_, reference)| reference["optional"] != true);
     references.find_map(|(kind, reference)| {
         let (name, key) = (reference.text("name"), reference.text("key"));
         match reader.lookup((kind, namespace, name), Need::Detail).ok()? {
@@ -617,18 +613,12 @@ pub(super) fn killed_by_hook(reader: &Reader<'_>, pod: &Value) -> Outcome {
 }
 
 pub(super) fn exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
-    Ok(containers(pod).find_map(|container| {
+    let findings = containers(pod).filter_map(|container| {
         let exit = container.bad_exit(reader.facts.now)?;
         let code = exit.int("exitCode");
         let meaning = match code {
-            0 => ", although it is meant to keep running",
-            132 => " (illegal instruction: the program needs a newer CPU)",
-            126 => " (its command is not executable)",
-            127 => " (command not found)",
-            137 => " (SIGKILL)",
-            139 => " (segmentation fault)",
-            143 => " (SIGTERM)",
-            _ => "",
+            0 => ", although it is meant to keep running".to_owned(),
+            _ => foreign::exit_meaning(code),
         };
         let is_loop = container.status.int("restartCount") > 1
             || container.waiting_reason() == "CrashLoopBackOff";
@@ -651,8 +641,24 @@ pub(super) fn exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
             cause =
                 reader.unless_events(pod, cause, &format!("a failing {}", killers.join(" or ")));
         }
-        Some(container.exited(reader, exit, Layer::Container, cause))
-    }))
+        let mut finding = container.exited(reader, exit, Layer::Container, cause);
+        if finding.listing.is_symptom && is_end_of_work(reader, pod, exit) {
+            finding.cause = format!("{} ends its work and is started again", container.title());
+            finding = finding.intended();
+        }
+        Some(finding)
+    });
+    Ok(findings.min_by_key(|finding| finding.listing.is_intended))
+}
+
+/// Whether a container has worked for a while and succeeded, in a Pod that no client misses until its restart.
+fn is_end_of_work(reader: &Reader<'_>, pod: &Value, exit: &Value) -> bool {
+    let times = exit.time("finishedAt").zip(exit.time("startedAt"));
+    let mut services = reader.list_detail(Kind::Service, pod.namespace()).iter();
+    exit.int("exitCode") == 0
+        && times.is_some_and(|(end, start)| end - start >= MIN_WORK_SECONDS)
+        && !services.any(|object| service::selects_pod(object, pod))
+        && !service::declared_ports(pod).any(|port| port.has("hostPort"))
 }
 
 /// A container that fails after hours, again and again. It counts until it has run twice as long as it did before.
@@ -670,7 +676,8 @@ pub(super) fn recurring_exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
             && lasted >= STABLE_SECONDS
             && lifetime - lasted >= lasted / 2
             && lifetime / restarts <= RECURRING_SECONDS;
-        if !is_recurring || uptime >= 2 * lasted || exit.int("exitCode") == 0 || is_reboot(exit) {
+        let code = exit.int("exitCode");
+        if !is_recurring || uptime >= 2 * lasted || code == 0 || is_reboot(exit) {
             return None;
         }
         let how = match (
@@ -679,7 +686,7 @@ pub(super) fn recurring_exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
         ) {
             ("OOMKilled", "") => "was OOM-killed".to_owned(),
             ("OOMKilled", limit) => format!("was OOM-killed at its memory limit of {limit}"),
-            _ => format!("exited with code {}", exit.int("exitCode")),
+            _ => format!("exited with code {code}{}", foreign::exit_meaning(code)),
         };
         let cause = format!(
             "{} has restarted {restarts} times in {} h; the last time it {how} after {} min",
@@ -821,33 +828,34 @@ pub(super) fn failing_probe(reader: &Reader<'_>, pod: &Value, kinds: &[Probe]) -
     }))
 }
 
-/// Where a Pod listens that refuses connections on this port.
-pub(super) fn listener(reader: &Reader<'_>, pod: &Value, port: i64) -> Option<Listener> {
-    let mut main: Vec<Container<'_>> = containers(pod).filter(|one| !one.is_init).collect();
-    let declares = |one: &Container<'_>| {
-        one.spec
-            .list("ports")
-            .iter()
-            .any(|entry| entry["containerPort"] == port)
-    };
-    main.sort_by_key(|one| !declares(one));
-    let container = main.first()?;
-    listening::find(
-        reader,
-        pod,
-        container.spec,
-        &container.log(reader, false),
-        port,
-    )
+/// The container that declares a port, or else the first.
+fn serving(pod: &Value, port: i64) -> Option<Container<'_>> {
+    let main = containers(pod).filter(|container| !container.is_init);
+    main.min_by_key(|container| {
+        let mut ports = container.spec.list("ports").iter();
+        !ports.any(|entry| entry["containerPort"] == port)
+    })
 }
 
-/// Adds the log of a Pod's first container to a finding about its responses.
-pub(super) fn with_log(reader: &Reader<'_>, pod: &Value, mut finding: Finding) -> Finding {
-    let Some(container) = containers(pod).find(|one| !one.is_init) else {
+/// Where a Pod listens that refuses connections on this port.
+pub(super) fn listener(reader: &Reader<'_>, pod: &Value, port: i64) -> Option<Listener> {
+    let container = serving(pod, port)?;
+    let log = container.log(reader, false);
+    listening::find(reader, pod, container.spec, &log, port)
+}
+
+/// Adds the log of the container behind a port to a finding about its responses.
+pub(super) fn with_log(
+    reader: &Reader<'_>,
+    pod: &Value,
+    port: i64,
+    mut finding: Finding,
+) -> Finding {
+    let Some(container) = serving(pod, port) else {
         return finding;
     };
     finding.next = container.logs_command(false);
-    if !logs_known_error(reader, pod) {
+    if !logs_known_error(reader, pod, port) {
         let lines = container.log(reader, false);
         let error = lines
             .iter()
@@ -861,13 +869,9 @@ pub(super) fn with_log(reader: &Reader<'_>, pod: &Value, mut finding: Finding) -
 }
 
 /// Whether [`with_log`] will add an explanation.
-pub(super) fn logs_known_error(reader: &Reader<'_>, pod: &Value) -> bool {
-    let first = containers(pod).find(|one| !one.is_init);
-    first.is_some_and(|one| {
-        one.log(reader, false)
-            .iter()
-            .any(|line| logs::sign(line).is_some())
-    })
+pub(super) fn logs_known_error(reader: &Reader<'_>, pod: &Value, port: i64) -> bool {
+    let lines = serving(pod, port).map(|container| container.log(reader, false));
+    lines.is_some_and(|lines| lines.into_iter().any(|line| logs::sign(line).is_some()))
 }
 
 /// A container that runs and is ready, but keeps logging a known error. A single one only casts doubt.

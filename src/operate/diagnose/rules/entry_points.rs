@@ -8,7 +8,7 @@ use super::routes::{self, Route};
 use super::{requests, service, url};
 use crate::json::Json as _;
 use crate::kind::Kind;
-use crate::reader::{MissingFact, Need, Outcome, Reader};
+use crate::reader::{MissingFact, Outcome, Reader};
 
 /// Moves the routes of an Ingress or IngressRoute, or the listeners of a Gateway, to where they are served.
 pub(super) fn relocate(
@@ -53,13 +53,7 @@ fn ways_to(reader: &Reader<'_>, port: &HttpPort, route: &Route) -> Vec<Route> {
         route.is_forwarded = number != port.service_port;
         route
     };
-    let service = reader
-        .lookup(
-            (Kind::Service, SETTINGS_NAMESPACE, &port.service),
-            Need::Detail,
-        )
-        .ok()
-        .flatten();
+    let service = reader.find(Kind::Service, SETTINGS_NAMESPACE, &port.service);
     let own = service.map(service::external_addresses).unwrap_or_default();
     let on_nodes = at(port.node_port, routes::ingress_nodes(reader));
 

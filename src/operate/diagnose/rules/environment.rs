@@ -5,9 +5,9 @@ use serde_json::Value;
 
 use super::logs;
 use crate::foreign::{self, Origin, Sign};
-use crate::json::{Json, has_labels, plain};
+use crate::json::{Json, plain};
 use crate::kind::Kind;
-use crate::reader::{Need, Reader};
+use crate::reader::Reader;
 
 /// Shorter values are valid base64 by chance.
 const MIN_ENCODED_BYTES: usize = 8;
@@ -23,9 +23,7 @@ pub(super) struct Source<'v> {
 impl Source<'_> {
     /// `None` if it is missing or cannot be read.
     pub(super) fn object<'a>(&self, reader: &Reader<'a>, pod: &Value) -> Option<&'a Value> {
-        reader
-            .lookup((self.kind, pod.namespace(), self.name), Need::Detail)
-            .ok()?
+        reader.find(self.kind, pod.namespace(), self.name)
     }
 
     pub(super) fn has_key(&self, key: &str) -> bool {
@@ -33,23 +31,27 @@ impl Source<'_> {
     }
 }
 
-pub(super) fn sources(container: &Value) -> Vec<Source<'_>> {
-    let mut all = Vec::new();
-    for (list, path, kind) in [
-        ("env", "valueFrom.configMapKeyRef", Kind::ConfigMap),
-        ("env", "valueFrom.secretKeyRef", Kind::Secret),
+/// The references of a container's variables to ConfigMaps and Secrets, in the order in which the kubelet reads them.
+pub(super) fn references(container: &Value) -> impl Iterator<Item = (Kind, &Value)> {
+    let fields = [
         ("envFrom", "configMapRef", Kind::ConfigMap),
         ("envFrom", "secretRef", Kind::Secret),
-    ] {
-        for entry in container.list(list) {
-            let reference = entry.at(path);
-            let (name, key) = (reference.text("name"), reference.text("key"));
-            if !name.is_empty() {
-                all.push(Source { kind, name, key });
-            }
-        }
-    }
-    all
+        ("env", "valueFrom.configMapKeyRef", Kind::ConfigMap),
+        ("env", "valueFrom.secretKeyRef", Kind::Secret),
+    ];
+    let all = fields.into_iter().flat_map(|(list, path, kind)| {
+        let entries = container.list(list).iter();
+        entries.map(move |entry| (kind, entry.at(path)))
+    });
+    all.filter(|(_, reference)| reference.has("name"))
+}
+
+pub(super) fn sources(container: &Value) -> Vec<Source<'_>> {
+    let all = references(container).map(|(kind, reference)| {
+        let (name, key) = (reference.text("name"), reference.text("key"));
+        Source { kind, name, key }
+    });
+    all.collect()
 }
 
 /// The first value that a container takes from a Secret and that has a flaw.
@@ -167,13 +169,13 @@ pub(super) fn unsplit_command(container: &Value) -> Option<String> {
     program.contains(' ').then(|| "the first item of its command has spaces and is taken as one file name: make each word an item, or use sh -c".to_owned())
 }
 
-/// A Service whose `NAME_PORT=tcp://…` the container may read as its own setting, and whether the log supports that.
+/// A Service whose `NAME_PORT=tcp://…` the container reads as its own setting, by the evidence of its log.
 pub(super) fn service_link(
     reader: &Reader<'_>,
     pod: &Value,
     container: &Value,
     log: &[&str],
-) -> Option<(String, bool)> {
+) -> Option<String> {
     if pod.at("spec.enableServiceLinks") == false {
         return None;
     }
@@ -182,9 +184,8 @@ pub(super) fn service_link(
         .copied()
         .filter(|line| logs::sign(line) != Some(Sign::CannotConnect))
         .collect();
-    let has_bad_port = lines
-        .iter()
-        .any(|line| foreign::recognize(Origin::BadPort, line).is_some());
+    let mut latest = lines.iter().rev();
+    let complaint = latest.find(|line| foreign::recognize(Origin::BadPort, line).is_some());
     let mut found = Vec::new();
     for service in reader.list_detail(Kind::Service, pod.namespace()) {
         let (name, address) = (service.name(), service.text("spec.clusterIP"));
@@ -201,21 +202,20 @@ pub(super) fn service_link(
             .first()
             .map_or(0, |port| port.int("port"));
         let value = format!("tcp://{address}:{port}");
-        let is_quoted = lines
-            .iter()
-            .any(|line| line.contains(&value) || (has_bad_port && line.contains(&variable)));
+        let is_quoted = lines.iter().any(|line| line.contains(&value))
+            || complaint.is_some_and(|line| line.contains(&variable));
         let is_namesake = container.text("name") == name || image_name(container) == name;
-        let is_own = service.has("spec.selector")
-            && has_labels(service.at("spec.selector"), pod.at("metadata.labels"));
-        let is_supported = is_quoted || (has_bad_port && (is_namesake || is_own));
-        if is_supported || is_namesake {
+        // A complaint that names another variable or value is about that one.
+        let is_open =
+            complaint.is_some_and(|line| !line.contains("_PORT") && !line.contains("://"));
+        if is_quoted || (is_open && (is_namesake || super::service::selects_pod(service, pod))) {
             let text = format!(
                 "Service {name} gives it the variable {variable}={value}, which it may read as a port number: set {variable} yourself, or enableServiceLinks: false"
             );
-            found.push(((is_supported, is_quoted, is_namesake), text));
+            found.push(((is_quoted, is_namesake), text));
         }
     }
-    found.into_iter().max().map(|(rank, text)| (text, rank.0))
+    found.into_iter().max().map(|(_, text)| text)
 }
 
 /// Without registry, path, tag and digest.

@@ -75,31 +75,40 @@ pub(super) fn broken_front(reader: &Reader<'_>, kind: Kind, workload: &Value) ->
         .map(|finding| finding.with(format!("the Pods of {kind} {} are ready", workload.name()))))
 }
 
+/// The routes of a namespace, each with the Services that it leads to.
+fn routes_in<'a>(reader: &Reader<'a>, namespace: &str) -> Vec<(Kind, &'a Value, Vec<Value>)> {
+    let mut found = Vec::new();
+    for kind in ROUTE_KINDS
+        .into_iter()
+        .filter(|kind| is_listable(reader, *kind, namespace))
+    {
+        for object in reader.list_detail(kind, namespace) {
+            let all = routes::of(reader, kind, object).unwrap_or_default();
+            let backends = routes::services(reader, &all).unwrap_or_default();
+            found.push((kind, object, backends));
+        }
+    }
+    found
+}
+
 fn broken_route(reader: &Reader<'_>, namespace: &str, own: &[&Value]) -> Option<Finding> {
     let is_own = |backend: &Value| {
         own.iter()
             .any(|one| one.name() == backend.name() && backend.namespace() == namespace)
     };
-    for kind in ROUTE_KINDS {
-        if !is_listable(reader, kind, namespace) {
+    for (kind, object, backends) in routes_in(reader, namespace) {
+        if !backends.iter().any(is_own) {
             continue;
         }
-        for object in reader.list_detail(kind, namespace) {
-            let all = routes::of(reader, kind, object).unwrap_or_default();
-            let backends = routes::services(reader, &all).unwrap_or_default();
-            if !backends.iter().any(is_own) {
-                continue;
-            }
-            match examine(reader, kind, object) {
-                Some(finding) if backends.iter().all(is_own) => return Some(finding),
-                // The fault may lie with another backend.
-                Some(finding) => reader.doubt(format!(
-                    "{kind} {}, which routes to it, fails: {}",
-                    object.name(),
-                    finding.cause
-                )),
-                None => {}
-            }
+        match examine(reader, kind, object) {
+            Some(finding) if backends.iter().all(is_own) => return Some(finding),
+            // The fault may lie with another backend.
+            Some(finding) => reader.doubt(format!(
+                "{kind} {}, which routes to it, fails: {}",
+                object.name(),
+                finding.cause
+            )),
+            None => {}
         }
     }
     None
@@ -107,17 +116,7 @@ fn broken_route(reader: &Reader<'_>, namespace: &str, own: &[&Value]) -> Option<
 
 /// Whether a route in its namespace leads to a Service.
 pub(super) fn is_routed(reader: &Reader<'_>, object: &Value) -> bool {
-    let namespace = object.namespace();
-    let mut kinds = ROUTE_KINDS
-        .into_iter()
-        .filter(|kind| is_listable(reader, *kind, namespace));
-    kinds.any(|kind| {
-        reader.list_detail(kind, namespace).iter().any(|route| {
-            let all = routes::of(reader, kind, route).unwrap_or_default();
-            let backends = routes::services(reader, &all).unwrap_or_default();
-            backends
-                .iter()
-                .any(|backend| backend.name() == object.name() && backend.namespace() == namespace)
-        })
-    })
+    let all = routes_in(reader, object.namespace()).into_iter();
+    let mut backends = all.flat_map(|(_, _, backends)| backends);
+    backends.any(|backend| backend.at("metadata.uid") == object.at("metadata.uid"))
 }

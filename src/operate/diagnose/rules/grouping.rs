@@ -65,9 +65,8 @@ pub(super) fn list<'d>(
             (grouping.is_settling(one), is_warning, is_of_pod)
         });
         let mut problem = grouping.problem(key, &members);
-        let is_in_progress = grouping.is_settling(members[0])
-            || grouping.is_upgrade(&problem)
-            || grouping.is_short_outage(&problem);
+        let is_in_progress =
+            grouping.is_settling(members[0]) || grouping.is_passing_outage(&problem);
         problem.report = report(&problem, &members, is_in_progress);
         match is_in_progress {
             true => list.in_progress.push(problem),
@@ -104,11 +103,7 @@ pub(super) fn maker(kind: Kind, object: &Value) -> Option<Subject> {
         (Kind::Job, "CronJob") => (Kind::CronJob, name),
         _ => return None,
     };
-    Some(Subject {
-        kind,
-        namespace: object.namespace().to_owned(),
-        name: name.to_owned(),
-    })
+    Some(Subject::named(kind, object.namespace(), name))
 }
 
 /// The mount point that a cause misses.
@@ -146,11 +141,7 @@ fn report(problem: &Problem, members: &[&Diagnosis], is_in_progress: bool) -> St
 impl<'a> Grouping<'_, 'a> {
     /// From the lists that the overview has read.
     fn object(&self, subject: &Subject) -> Option<&'a Value> {
-        let scope = if subject.kind.resource().2 {
-            self.namespace
-        } else {
-            ""
-        };
+        let scope = subject.kind.scope(self.namespace);
         let mut all = self.reader.list_detail(subject.kind, scope).iter();
         all.find(|one| one.name() == subject.name && one.namespace() == subject.namespace)
     }
@@ -213,7 +204,7 @@ impl<'a> Grouping<'_, 'a> {
         if name.is_empty() || [Layer::Image, Layer::Config].contains(&layer) {
             return None;
         }
-        let node = node::named(self.reader, name)?;
+        let node = self.reader.find(Kind::Node, "", name)?;
         let hanging = node::check_results(node)
             .filter(|result| result.check == MOUNTS_CHECK)
             .filter_map(|result| Some(result.message.split_once(HANGS)?.0));
@@ -286,38 +277,22 @@ impl<'a> Grouping<'_, 'a> {
         lifetime(object).max(latest)
     }
 
-    /// A node is down for a moment while it is upgraded.
-    fn is_upgrade(&self, problem: &Problem) -> bool {
-        let now = self.reader.facts.now;
-        let is_recent = |time: jiff::Timestamp| now - time.as_second() < ROLLOUT_SECONDS;
-        node::is_down_key(&problem.key)
-            && problem.since.is_none_or(is_recent)
-            && self.reader.list_detail(Kind::Node, "").iter().any(|one| {
-                one.annotation(UPGRADE_ANNOTATION).is_some()
-                    && problem.key == node::down_key(one.name())
-            })
-    }
-
-    /// The link of a remote node drops now and then, and its Pods run on. A server's vote is missed at once.
-    fn is_short_outage(&self, problem: &Problem) -> bool {
-        let now = self.reader.facts.now;
-        let is_recent = |time: jiff::Timestamp| now - time.as_second() < REMOTE_OUTAGE_SECONDS;
-        let is_cut_off = |one: &Value| {
-            let is_reporting = one
-                .condition("Ready")
-                .is_some_and(|ready| ready["status"] == "False");
-            problem.key == node::down_key(one.name())
-                && node::link(one).is_remote()
-                && !is_reporting
+    /// Whether a node is down in a way that passes: while it is upgraded, or while its remote link drops and its Pods run
+    /// on. A server's vote is missed at once.
+    fn is_passing_outage(&self, problem: &Problem) -> bool {
+        let mut nodes = self.reader.list_detail(Kind::Node, "").iter();
+        let Some(down) = nodes.find(|object| problem.key == node::down_key(object.name())) else {
+            return false;
         };
-        node::is_down_key(&problem.key)
-            && problem.layer != Layer::Store
-            && problem.since.is_none_or(is_recent)
-            && self
-                .reader
-                .list_detail(Kind::Node, "")
-                .iter()
-                .any(is_cut_off)
+        let now = self.reader.facts.now;
+        let age = problem.since.map_or(0, |since| now - since.as_second());
+        let is_upgrade = down.annotation(UPGRADE_ANNOTATION).is_some();
+        let is_reporting = down
+            .condition("Ready")
+            .is_some_and(|ready| ready["status"] == "False");
+        let is_cut_off =
+            node::link(down).is_remote() && !is_reporting && problem.layer != Layer::Store;
+        (is_upgrade && age < ROLLOUT_SECONDS) || (is_cut_off && age < REMOTE_OUTAGE_SECONDS)
     }
 
     /// Puts the names of apps in place of the generated names of their Pods and Jobs.
@@ -379,11 +354,7 @@ impl<'a> Grouping<'_, 'a> {
     }
 
     fn is_silenced(&self, subject: &Subject) -> bool {
-        let namespace = Subject {
-            kind: Kind::Namespace,
-            namespace: String::new(),
-            name: subject.namespace.clone(),
-        };
+        let namespace = Subject::named(Kind::Namespace, "", &subject.namespace);
         let holders = [subject, &namespace].into_iter();
         let mut values = holders.filter_map(|one| self.object(one)?.annotation(SILENCE_ANNOTATION));
         // The object's own annotation decides, so that one workload can be heard in a silenced namespace.
@@ -402,6 +373,7 @@ impl<'a> Grouping<'_, 'a> {
             self.name_apps(lead),
             &finding.next,
         );
+        problem.is_symptom = finding.listing.is_symptom;
         problem.detail.clone_from(&finding.cause);
         problem.evidence.clone_from(&finding.evidence);
         // A wrong unit is often the reason of a failure.

@@ -152,14 +152,10 @@ fn rejected(reader: &Reader<'_>, kind: Kind, ingress: &Value, layer: Layer) -> O
                 Problem::NoPort(service, _) => offered_ports(reader, namespace, service),
                 Problem::Missing("Middleware", ..) => {
                     let all = reader.list_detail(Kind::Middleware, "").iter();
-                    format!(
-                        "; Middlewares: {}",
-                        join(all.map(|one| format!(
-                            "{} in namespace {}",
-                            one.name(),
-                            one.namespace()
-                        )))
-                    )
+                    let titles = all.map(|found| {
+                        format!("{} in namespace {}", found.name(), found.namespace())
+                    });
+                    format!("; Middlewares: {}", join(titles))
                 }
                 _ => String::new(),
             };
@@ -172,10 +168,7 @@ fn rejected(reader: &Reader<'_>, kind: Kind, ingress: &Value, layer: Layer) -> O
 }
 
 fn offered_ports(reader: &Reader<'_>, namespace: &str, name: &str) -> String {
-    let service = reader
-        .lookup((Kind::Service, namespace, name), Need::Detail)
-        .ok()
-        .flatten();
+    let service = reader.find(Kind::Service, namespace, name);
     let ports = service.map(|one| join(one.list("spec.ports").iter().map(|port| port.int("port"))));
     ports
         .map(|ports| format!("; it has port {ports}"))

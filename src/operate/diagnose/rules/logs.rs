@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{dns, mounts, node, policy, rbac, service, suspects};
 use crate::foreign::{self, Origin, Sign};
-use crate::json::{Json, has_labels, join, plain};
+use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer, private};
@@ -41,6 +41,11 @@ pub(super) fn explain(
         .rev()
         .filter_map(|line| Some((*line, foreign::recognize(Origin::Container, line)?)));
     let Some((line, (sign, explanation))) = recognized.next() else {
+        // A program that only fails a probe may go on with a default.
+        let variable = missing_variable(container, lines).filter(|_| finding.layer != Layer::Probe);
+        let hint = variable.map(|name| format!("; its log asks for the variable {name}"));
+        finding.listing.is_symptom = hint.is_none();
+        finding.cause.extend(hint);
         return suspects::add(reader, pod, container, lines, false, finding);
     };
     let log = LogLine::new(reader, pod, container, line);
@@ -92,6 +97,7 @@ pub(super) fn explain(
         Sign::CannotConnect => log.unreachable(),
         _ => None,
     };
+    finding.listing.is_symptom = false;
     finding.cause += &format!("; {explanation}{}", quoting(":", line));
     finding
         .cause
@@ -178,15 +184,12 @@ pub(super) fn names_service(pod: &Value, service: &Value) -> bool {
         }
         _ => host == service.text("spec.clusterIP"),
     };
-    let containers = pod.list("spec.containers").iter();
-    let mut texts = containers
-        .chain(pod.list("spec.initContainers"))
-        .flat_map(settings);
+    let mut texts = super::container::specs(pod).flat_map(settings);
     texts.any(|text| endpoints(&text).any(|(host, _)| is_named(host)))
 }
 
 /// The variable that a log calls missing. Its name may leave the cluster, so it must look like one, and be no value.
-pub(super) fn missing_variable<'l>(container: &Value, lines: &[&'l str]) -> Option<&'l str> {
+fn missing_variable<'l>(container: &Value, lines: &[&'l str]) -> Option<&'l str> {
     let is_name = |word: &&str| {
         let is_part = |part: &str| {
             let letters = part.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -256,7 +259,8 @@ impl<'r, 'a> LogLine<'r, 'a> {
     }
 
     fn node(&self) -> Option<&'a Value> {
-        node::named(self.reader, self.pod.text("spec.nodeName"))
+        self.reader
+            .find(Kind::Node, "", self.pod.text("spec.nodeName"))
     }
 
     /// The mount that the line names, or else the only one that could be meant, with its volume.
@@ -343,12 +347,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
             .list_detail(Kind::Service, "")
             .iter()
             .collect::<Vec<_>>();
-        all.retain(|one| {
-            let selects_pod = is_own(one)
-                && one.has("spec.selector")
-                && has_labels(one.at("spec.selector"), self.pod.at("metadata.labels"));
-            !selects_pod && !service::is_built_in(one)
-        });
+        all.retain(|one| !service::selects_pod(one, self.pod) && !service::is_built_in(one));
         all.sort_by_key(|one| !is_own(one));
         let named = texts
             .iter()

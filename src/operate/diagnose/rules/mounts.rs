@@ -246,11 +246,7 @@ pub(super) fn volatile_data(pod: &Value, container: &Value) -> Option<String> {
 
 pub(super) fn unmounted_claim(pod: &Value) -> Option<String> {
     let is_mounted = |volume: &Value| {
-        let containers = pod
-            .list("spec.containers")
-            .iter()
-            .chain(pod.list("spec.initContainers"));
-        let mut uses = containers.flat_map(|one| {
+        let mut uses = super::container::specs(pod).flat_map(|one| {
             one.list("volumeMounts")
                 .iter()
                 .chain(one.list("volumeDevices"))

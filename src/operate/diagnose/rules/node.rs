@@ -83,11 +83,6 @@ pub(super) fn is_down_key(key: &str) -> bool {
     key.starts_with("node/") && key.ends_with("/down")
 }
 
-/// `None` if it does not exist or cannot be read.
-pub(super) fn named<'a>(reader: &Reader<'a>, name: &str) -> Option<&'a Value> {
-    reader.lookup((Kind::Node, "", name), Need::Detail).ok()?
-}
-
 pub(super) fn link(node: &Value) -> Link {
     Link::from_label(node.at("metadata.labels")[link::LABEL].as_str())
 }
@@ -97,6 +92,16 @@ fn location(node: &Value) -> Location<'_> {
         site: node.annotation(site::ANNOTATION),
         link: link(node),
     }
+}
+
+/// Whether this machine reaches a node without crossing a remote link. A machine that is no node counts as at home.
+pub(super) fn is_near(reader: &Reader<'_>, node: &Value) -> bool {
+    let local = reader.facts.local.as_ref();
+    let own = local.and_then(|local| reader.find(Kind::Node, "", local.name.as_deref()?));
+    let own = own.unwrap_or(&Value::Null);
+    own.name() == node.name()
+        || !(link(own).is_remote() || link(node).is_remote())
+        || location(own).relation(location(node)) == Relation::Same
 }
 
 fn down(node: &Value, cause: String) -> Finding {
@@ -185,6 +190,12 @@ fn no_pod_range(reader: &Reader<'_>, node: &Value) -> Outcome {
     }))
 }
 
+fn stopped_reporting(node: &str) -> String {
+    format!(
+        "The kubelet of node {node} has stopped reporting: it is stopped, or the machine is off or cut off"
+    )
+}
+
 fn not_ready(reader: &Reader<'_>, node: &Value) -> Outcome {
     if node.is_ready() {
         return Ok(None);
@@ -193,9 +204,7 @@ fn not_ready(reader: &Reader<'_>, node: &Value) -> Outcome {
     let message = ready.map_or("", |ready| ready.text("message"));
     let cause = match ready.map(|ready| ready.text("status")) {
         None => format!("The kubelet of node {name} has never reported"),
-        Some("Unknown") => format!(
-            "The kubelet of node {name} has stopped reporting: it is stopped, or the machine is off or cut off"
-        ),
+        Some("Unknown") => stopped_reporting(name),
         _ => match RUNTIME_DOWN.find(message) {
             Some([error]) => format!("The container runtime of node {name} is down: {error}"),
             None => format!("Node {name} is not ready: {message}"),
@@ -243,10 +252,7 @@ fn stale_lease(reader: &Reader<'_>, node: &Value) -> Outcome {
     let renewed = renewed.filter(|renewed| reader.facts.now - renewed > min_age);
     Ok(renewed.map(|renewed| {
         let age = reader.facts.now - renewed;
-        let cause = format!(
-            "The kubelet of node {name} has stopped reporting: it is stopped, or the machine is off or cut off"
-        );
-        down(node, cause)
+        down(node, stopped_reporting(name))
             .since(Some(renewed))
             .with(format!("its Lease was last renewed {age} s ago"))
             .event(failure_event(reader, node, "kubelet"))
@@ -320,12 +326,12 @@ pub(super) fn component_down(
     }))
 }
 
-/// For components that serve clients on every node.
+/// For components that serve clients on every node. Those of another site serve only that site.
 pub(super) fn component_down_anywhere(reader: &Reader<'_>, components: &[&str]) -> Outcome {
     let nodes = reader.list(Kind::Node, "")?.iter();
     super::requests::first_finding(
         nodes
-            .filter(|node| node.is_ready())
+            .filter(|node| node.is_ready() && is_near(reader, node))
             .map(|node| component_down(reader, node, |name| components.contains(&name))),
     )
 }

@@ -70,11 +70,7 @@ impl<'a> Outlook<'_, 'a> {
     }
 
     fn objects(&self, kind: Kind) -> &'a [Value] {
-        let scope = if kind.resource().2 {
-            self.namespace
-        } else {
-            ""
-        };
+        let scope = kind.scope(self.namespace);
         match is_listable(self.reader, kind, scope) {
             true => self.reader.list_detail(kind, scope),
             false => &[],

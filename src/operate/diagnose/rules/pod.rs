@@ -8,14 +8,16 @@ use serde_json::Value;
 
 use super::{
     claim, container, copies, dns, finalizers, kubectl, logs, node, policy, scheduling, suspects,
-    units,
+    units, workload,
 };
+use crate::facts::EventField;
 use crate::foreign::Sign;
 use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
 use crate::reader::{Check, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS, private};
 
+pub(super) const EVICTIONS: EventField = ("reason", "Evicted");
 const MOUNT_FAILURES: [&str; 3] = ["FailedMount", "FailedAttachVolume", "FailedMapVolume"];
 /// A volume whose failure is this much older than that of another has been mounted since.
 const MOUNT_RETRY_SECONDS: i64 = 300;
@@ -33,6 +35,7 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Container, container::logs_errors),
     (Layer::Config, suspects::of_running_pod),
     (Layer::Container, container::recurring_exits),
+    (Layer::Node, workload::evicted_predecessors),
     (Layer::None, container::stale_image),
     (Layer::None, unexplained),
 ];
@@ -124,6 +127,13 @@ pub(super) fn on_node(reader: &Reader<'_>, pod: &Value, check: Check) -> Outcome
     Ok(finding)
 }
 
+/// Why this machine may not reach a Pod that is at another site.
+pub(super) fn no_path_to_site(reader: &Reader<'_>, pod: &Value) -> Option<Finding> {
+    let node = reader.find(Kind::Node, "", pod.text("spec.nodeName"))?;
+    let is_far = !node::is_near(reader, node);
+    is_far.then(|| on_pod_network(reader, pod, node::no_path_to_site).ok()?)?
+}
+
 /// Like [`on_node`], for a rule that does not concern Pods in the host's network.
 pub(super) fn on_pod_network(reader: &Reader<'_>, pod: &Value, check: Check) -> Outcome {
     match pod.at("spec.hostNetwork") == true {
@@ -150,17 +160,24 @@ fn disk_full(reader: &Reader<'_>, pod: &Value) -> Outcome {
     }
 }
 
-/// The kubelet has evicted or rejected the Pod, and says why in its status.
+/// The kubelet has evicted or rejected the Pod. Its event says so first, while the status shows only a killed container.
 fn evicted(reader: &Reader<'_>, pod: &Value) -> Outcome {
-    let (reason, message) = (pod.text("status.reason"), pod.text("status.message"));
-    if pod.text("status.phase") != "Failed" || reason.is_empty() || pod.is_deleting() {
+    if (pod.is_ready() && !is_finished(pod)) || pod.is_deleting() {
         return Ok(None);
     }
+    let has_status = pod.text("status.phase") == "Failed" && !pod.text("status.reason").is_empty();
+    let mut events = reader.events_with(EVICTIONS, pod.namespace()).iter();
+    let event = events.find(|event| event.at("involvedObject.uid") == pod.at("metadata.uid"));
+    let Some(verdict) = has_status.then(|| &pod["status"]).or(event) else {
+        return Ok(None);
+    };
+
+    let (reason, message) = (verdict.text("reason"), verdict.text("message"));
     let (name, node_name) = (pod.name(), pod.text("spec.nodeName"));
     let status = format!("status {reason}: {message}");
     let eviction = Eviction::parse(message);
     if eviction == Eviction::NodeDisk
-        && let Ok(Some(node)) = reader.lookup((Kind::Node, "", node_name), Need::Detail)
+        && let Some(node) = reader.find(Kind::Node, "", node_name)
         && let Some(finding) = reader.follow(Kind::Node, &[(Layer::Node, node::disk_full)], node)
     {
         return Ok(Some(finding.with(status)));

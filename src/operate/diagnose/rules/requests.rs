@@ -7,7 +7,7 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::routes::{self, Route};
-use super::{certificates, container, load_balancer, node, service};
+use super::{certificates, container, load_balancer, node, pod, service};
 use crate::facts::{Failure, Query};
 use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, join, plain};
@@ -51,6 +51,8 @@ pub(super) fn of_routes(reader: &Reader<'_>, kind: Kind, object: &Value) -> Outc
 
 pub(super) fn send(reader: &Reader<'_>, kind: Kind, object: &Value, all: &[Route]) -> Outcome {
     let name = object.name();
+    // The nodes decide which addresses are tried.
+    reader.fact(&Query::List(Kind::Node, String::new()), Need::Detail)?;
     if all.is_empty() || all.iter().any(|route| route.addresses.is_empty()) {
         reader.mark_unchecked(format!(
             "a request to {kind} {name} (no IP address or route is known for it)"
@@ -84,6 +86,13 @@ pub(super) fn send(reader: &Reader<'_>, kind: Kind, object: &Value, all: &[Route
             .map(|url| super::url::resolved(reader, url).unwrap_or_default());
         if let Some(typed) = typed.filter(|typed| addresses.iter().any(|one| typed.contains(one))) {
             addresses.retain(|one| typed.contains(one));
+        } else {
+            addresses.retain(|address| {
+                node_at(reader, *address).is_none_or(|node| node::is_near(reader, node))
+            });
+        }
+        if addresses.is_empty() && !route.addresses.is_empty() {
+            reader.mark_unchecked(format!("a request to {kind} {name} at another site"));
         }
         addresses
             .into_iter()
@@ -101,6 +110,15 @@ pub(super) fn send(reader: &Reader<'_>, kind: Kind, object: &Value, all: &[Route
     }))
 }
 
+/// The node with an address. Sites may share a private one, which then leads to the node that is near.
+fn node_at<'a>(reader: &Reader<'a>, address: IpAddr) -> Option<&'a Value> {
+    let nodes = reader.list_detail(Kind::Node, "").iter();
+    let owners = nodes.filter(|node| {
+        routes::parse_addresses(node.list("status.addresses"), "address").contains(&address)
+    });
+    owners.max_by_key(|node| node::is_near(reader, node))
+}
+
 pub(super) fn node_addresses(reader: &Reader<'_>) -> Vec<IpAddr> {
     let nodes = reader.list_detail(Kind::Node, "").iter();
     routes::parse_addresses(
@@ -110,7 +128,7 @@ pub(super) fn node_addresses(reader: &Reader<'_>) -> Vec<IpAddr> {
 }
 
 /// A forged status must not direct requests at this machine or at a cloud's metadata service.
-pub(super) fn is_remote(address: IpAddr) -> bool {
+pub fn is_remote(address: IpAddr) -> bool {
     let is_link_local = match address.to_canonical() {
         IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
@@ -144,6 +162,14 @@ impl Trial<'_, '_> {
         if !is_remote(address) {
             return Err(reader.mark_unchecked(format!("a request to the local address {address}")));
         }
+        if reader.url.is_none()
+            && !self.is_direct()
+            && let Some((_, pod, _)) = self.backend()?
+            && pod::no_path_to_site(reader, pod).is_some()
+        {
+            return Err(reader.mark_unchecked(format!("{url}, whose Pod is at another site")));
+        }
+
         let (mut visited, mut has_state) = (Vec::new(), false);
         loop {
             let probe = Probe {
@@ -280,6 +306,14 @@ impl Trial<'_, '_> {
     fn judge(&self, url: &Url, via: SocketAddr, exchange: &Exchange) -> Outcome {
         let title = self.title();
         let cause = match &exchange.reply {
+            _ if let Some(why) = self.withheld_secrets(via, exchange) => {
+                if self.reader.url.is_none() {
+                    return Err(self
+                        .reader
+                        .mark_unchecked(format!("{url} at {via} ({why})")));
+                }
+                format!("{title} is not served at {via}: {why}")
+            }
             Reply::Refused => return self.unreachable(via, exchange, "the connection is refused"),
             Reply::Unreachable(why) => return self.unreachable(via, exchange, why),
             Reply::TlsFailed(why) if self.is_direct() => {
@@ -321,6 +355,21 @@ impl Trial<'_, '_> {
             }
         };
         Ok(Some(self.finding(cause)))
+    }
+
+    /// Without the Secrets of a route, a node responds with its default certificate or with 503.
+    fn withheld_secrets(&self, via: SocketAddr, exchange: &Exchange) -> Option<String> {
+        let node = node_at(self.reader, via.ip()).filter(|node| node::link(node).is_remote())?;
+        let name = exchange
+            .certificate
+            .as_ref()
+            .map(|served| &*served.common_name);
+        let is_lacking = name == Some(sampan_ingress::FALLBACK_CERTIFICATE)
+            || matches!(&exchange.reply, Reply::Response(Response { status: 503, body, .. }) if body == "503 Service Unavailable");
+        let node = node.name();
+        (is_lacking && !self.is_direct()).then(|| {
+            format!("the remote node {node} gets the Secrets of a route only if sampan.io/serve-on names it")
+        })
     }
 
     /// It counts only if this machine is known to be on the cluster's network.
@@ -424,8 +473,7 @@ impl Trial<'_, '_> {
             return Ok(None);
         };
         // The API server asks the Pod through its node's tunnel, which the ingress does not have.
-        let site = super::pod::on_pod_network(self.reader, pod, node::no_path_to_site);
-        if let Ok(Some(site)) = site
+        if let Some(site) = pod::no_path_to_site(self.reader, pod)
             && status == 502
         {
             let cause = format!(
@@ -510,7 +558,8 @@ impl Trial<'_, '_> {
                 || self.route.host.starts_with('*'));
         let is_logged = || {
             let backend = self.backend().ok().flatten();
-            backend.is_some_and(|(_, pod, _)| container::logs_known_error(self.reader, pod))
+            backend
+                .is_some_and(|(_, pod, port)| container::logs_known_error(self.reader, pod, port))
         };
         if is_typed && matches!(status, 405..=420 | 422..500) {
             self.reader.doubt(format!("{url} responds with {status}"));
@@ -546,7 +595,7 @@ format!("its backend outside the cluster, {targets}, is unreachable or speaks an
         let finding = self.finding(format!("{title} responds to {url} with {status}: {why}"));
         Ok(Some(
             match self.backend().ok().flatten().filter(|_| !is_from_proxy) {
-                Some((_, pod, _)) => container::with_log(self.reader, pod, finding),
+                Some((_, pod, port)) => container::with_log(self.reader, pod, port, finding),
                 None => finding,
             },
         ))

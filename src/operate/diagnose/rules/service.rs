@@ -21,6 +21,8 @@ use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer};
 
 const MAX_PROBED_PODS: usize = 3;
+/// A program has this long to listen after its Pod has become ready, before a server tries its port.
+const LISTEN_SECONDS: i64 = 120;
 const HTTP_PORTS: [i64; 4] = [80, 3000, 8000, 8080];
 /// Services without a selector whose endpoints are components, which have rules of their own.
 const BUILT_IN: &[(&str, &str)] = &[("default", "kubernetes"), ("kube-system", "kube-dns")];
@@ -132,9 +134,7 @@ fn selected<'a>(reader: &Reader<'a>, service: &Value) -> Result<Vec<&'a Value>, 
     }
     let pods = reader.list(Kind::Pod, service.namespace())?.iter();
     let pods = pods.filter(|pod| !pod::is_finished(pod) && !pod.is_deleting());
-    Ok(pods
-        .filter(|pod| has_labels(service.at("spec.selector"), pod.at("metadata.labels")))
-        .collect())
+    Ok(pods.filter(|pod| selects_pod(service, pod)).collect())
 }
 
 /// Whether a Pod runs and gets traffic although it is not ready.
@@ -346,11 +346,7 @@ pub(super) fn protocol(port: &Value) -> &str {
 }
 
 pub(super) fn declared_ports(pod: &Value) -> impl Iterator<Item = &Value> + Clone {
-    let containers = pod
-        .list("spec.containers")
-        .iter()
-        .chain(pod.list("spec.initContainers"));
-    containers.flat_map(|one| one.list("ports"))
+    container::specs(pod).flat_map(|container| container.list("ports"))
 }
 
 /// Resolves a port number or name in a Pod.
@@ -428,7 +424,26 @@ fn connect(reader: &Reader<'_>, pod: &Value, number: i64) -> Option<bool> {
     }
 }
 
-fn probe_port(reader: &Reader<'_>, port: &Value, pod: &Value, number: i64) -> Option<bool> {
+/// Whether a server may try a port: no ingress sees the clients of a LoadBalancer or NodePort fail. Further ports are
+/// often for features that are off.
+fn is_watched(reader: &Reader<'_>, service: &Value, port: &Value, pod: &Value) -> bool {
+    let ready = pod.condition("Ready").unwrap_or(&Value::Null);
+    ["LoadBalancer", "NodePort"].contains(&service.text("spec.type"))
+        && service
+            .list("spec.ports")
+            .iter()
+            .find(|entry| protocol(entry) == "TCP")
+            == Some(port)
+        && reader.age(ready, "lastTransitionTime") >= Some(LISTEN_SECONDS)
+}
+
+fn probe_port(
+    reader: &Reader<'_>,
+    service: &Value,
+    port: &Value,
+    pod: &Value,
+    number: i64,
+) -> Option<bool> {
     let containers = pod.list("spec.containers").iter();
     let mut probed = containers.flat_map(|one| {
         ["httpGet", "tcpSocket", "grpc"].map(|handler| &one["readinessProbe"][handler]["port"])
@@ -438,10 +453,12 @@ fn probe_port(reader: &Reader<'_>, port: &Value, pod: &Value, number: i64) -> Op
     {
         return Some(true);
     }
-    if reader.facts.is_passive && traffic::is_refused(reader, pod, number) {
-        return Some(false);
-    }
-    if !speaks_http(port, pod, number) {
+    if reader.facts.is_passive {
+        if traffic::is_refused(reader, pod, number) {
+            return Some(false);
+        }
+        is_watched(reader, service, port, pod).then_some(())?;
+    } else if !speaks_http(port, pod, number) {
         return connect(reader, pod, number);
     }
     let query = Query::Port {
@@ -475,7 +492,7 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
                 && (declared.clone()).any(|one| one["containerPort"].as_i64() == number);
             let listens = number
                 .filter(|_| protocol(port) == "TCP")
-                .and_then(|number| probe_port(reader, port, pod, number));
+                .and_then(|number| probe_port(reader, service, port, pod, number));
             let listener = number
                 .filter(|_| listens == Some(false))
                 .and_then(|number| container::listener(reader, pod, number));
@@ -587,7 +604,7 @@ fn foreign_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
         let (mut serving, mut refusing) = (None, None);
         for (workload, &pod) in workloads.iter().take(MAX_PROBED_PODS) {
             let number = resolve_port(pod, &port["targetPort"], "TCP");
-            match number.and_then(|number| probe_port(reader, port, pod, number)) {
+            match number.and_then(|number| probe_port(reader, service, port, pod, number)) {
                 Some(true) => serving = Some((workload, pod)),
                 Some(false) => refusing = Some((workload, pod)),
                 None => {}

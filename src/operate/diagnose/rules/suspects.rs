@@ -67,11 +67,8 @@ pub(super) fn add(
     mut finding: Finding,
 ) -> Finding {
     let mut supported = Vec::from_iter(mounts::hidden_file(reader, pod, container, log));
-    match environment::service_link(reader, pod, container, log) {
-        Some((text, true)) => supported.push(text),
-        Some((text, false)) if !is_explained => finding.evidence.push(text),
-        _ => {}
-    }
+    supported.extend(environment::service_link(reader, pod, container, log));
+    finding.listing.is_symptom &= supported.is_empty();
     let mut possible = mistakes(reader, pod, container);
     possible.extend(environment::wrong_encoding(reader, pod, container));
     possible.extend(environment::shell_syntax(container));

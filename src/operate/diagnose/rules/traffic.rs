@@ -3,32 +3,23 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use sampan_ingress::traffic::{FAILING, Fault, RECOVERED, REPEAT_INTERVAL, address_in};
+use sampan_ingress::traffic::{COMPONENT, FAILING, Fault, RECOVERED, REPEAT_INTERVAL, address_in};
 use serde_json::Value;
 
-use super::{container, routes, service};
-use crate::facts::Query;
+use super::{container, node, pod, routes, service};
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
-use crate::reader::{MissingFact, Need, Outcome, Reader};
+use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
 
 /// A report that has missed two repeats is of a node that has restarted or is down.
 const STALE_SECONDS: i64 = 2 * REPEAT_INTERVAL.as_secs() as i64 + 60;
 
 /// The events that say that requests fail, and that their node has not taken back.
-fn reports<'a>(reader: &Reader<'a>, namespace: &str) -> Result<Vec<&'a Value>, MissingFact> {
-    // Inside a server one list serves all namespaces.
-    let scope = if reader.facts.is_passive {
-        ""
-    } else {
-        namespace
-    };
-    let list = reader.read(Query::IngressEvents(scope.to_owned()), Need::Detail)?;
-
+fn reports<'a>(reader: &Reader<'a>, namespace: &str) -> Vec<&'a Value> {
     let mut newest = BTreeMap::new();
-    for event in list.list("items") {
-        if event.namespace() != namespace || ![FAILING, RECOVERED].contains(&event.text("reason")) {
+    for event in reader.events_with(("reportingComponent", COMPONENT), namespace) {
+        if ![FAILING, RECOVERED].contains(&event.text("reason")) {
             continue;
         }
         let key = (
@@ -44,7 +35,7 @@ fn reports<'a>(reader: &Reader<'a>, namespace: &str) -> Result<Vec<&'a Value>, M
     let is_current = |event: &&Value| {
         event["reason"] == FAILING && reader.facts.now - event_time(event) <= STALE_SECONDS
     };
-    Ok(newest.into_values().filter(is_current).collect())
+    newest.into_values().filter(is_current).collect()
 }
 
 fn endpoint(report: &Value) -> Option<SocketAddr> {
@@ -62,17 +53,35 @@ fn is_about(report: &Value, pod: &Value) -> bool {
 
 /// Whether the ingress reports that a Pod refuses connections on a port.
 pub(super) fn is_refused(reader: &Reader<'_>, pod: &Value, port: i64) -> bool {
-    let all = reports(reader, pod.namespace()).unwrap_or_default();
-    all.into_iter().any(|report| {
+    reports(reader, pod.namespace()).into_iter().any(|report| {
         has_fault(report, Fault::Refused)
             && is_about(report, pod)
             && endpoint(report).is_some_and(|endpoint| i64::from(endpoint.port()) == port)
     })
 }
 
+/// What visitors get from the backend at `place`, and why.
+fn finding(kind: Kind, route: &Value, report: &Value, place: &str) -> Finding {
+    let outcome = report.text("message").split_once(" keep failing with ");
+    let outcome = outcome.and_then(|(_, rest)| rest.split_once(": "));
+    let (status, why) = outcome.unwrap_or(("errors", ""));
+    let cause = if has_fault(report, Fault::ForwardAuth) {
+        let name = route.name();
+        format!("The login service of {kind} {name} does not answer, so visitors get {status}")
+    } else if has_fault(report, Fault::Abandoned) {
+        format!("Visitors get no response from {place}: {why}")
+    } else {
+        format!("Visitors get {status} from {place}: {why}")
+    };
+    let node = report.text("source.host");
+    let evidence = format!("reported by node {node}, until a request there succeeds");
+    let finding = Finding::about(Layer::Ingress, cause, kind, route);
+    finding.event(Some(report)).with(evidence)
+}
+
 /// A route whose requests keep failing, although its objects are in order.
 pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome {
-    let mut own = reports(reader, route.namespace())?;
+    let mut own = reports(reader, route.namespace());
     own.retain(|report| report.text("involvedObject.uid") == route.text("metadata.uid"));
     if own.is_empty() {
         return Ok(None);
@@ -81,32 +90,30 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
     let has_only_pods = !services.is_empty() && services.iter().all(service::has_selector);
 
     for report in own {
-        let message = report.text("message");
-        let outcome = message
-            .split_once(" keep failing ")
-            .map_or(message, |(_, rest)| rest);
-        let finding = |backend: &str| {
-            let cause = format!(
-                "The requests of visitors to {kind} {} fail at {backend} {outcome}",
-                route.name()
-            );
-            Finding::about(Layer::Ingress, cause, kind, route)
-                .event(Some(report))
-                .with(format!(
-                    "reported by node {}, until a request there succeeds",
-                    report.text("source.host")
-                ))
-        };
-
         for backend in &services {
             let mut pods = service::ready_pods(reader, backend)?.into_iter();
             let Some(pod) = pods.find(|pod| is_about(report, pod)) else {
                 continue;
             };
-            let port = endpoint(report).map_or(0, |endpoint| endpoint.port());
-            let mut found = finding(&format!("port {port} of Pod {}", pod.name()));
-            if has_fault(report, Fault::Status) || has_fault(report, Fault::Timeout) {
-                found = container::with_log(reader, pod, found);
+            let port = endpoint(report).map_or(0, |endpoint| i64::from(endpoint.port()));
+            let place = format!("port {port} of Pod {}", pod.name());
+            let mut found = finding(kind, route, report, &place);
+            if has_fault(report, Fault::Unreachable) {
+                let site = pod::no_path_to_site(reader, pod);
+                found
+                    .cause
+                    .extend(site.map(|site| format!(". {}", site.cause)));
+            } else if !has_fault(report, Fault::ForwardAuth) {
+                found = container::with_log(reader, pod, port, found);
+            }
+            // The app's own site may well be served.
+            let reporter = report.text("source.host");
+            let is_remote = reader
+                .find(Kind::Node, "", reporter)
+                .is_some_and(|node| node::link(node).is_remote());
+            if is_remote && reporter != pod.text("spec.nodeName") {
+                found.cause += &format!("; the remote node {reporter} reports this");
+                found = found.warning();
             }
             let steps = [
                 Subject::of(Kind::Service, backend),
@@ -117,7 +124,9 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
         }
         // Otherwise the report is about a Pod that has gone since.
         if !has_only_pods {
-            return Ok(Some(finding(address_in(message).unwrap_or("its backend"))));
+            let address = address_in(report.text("message")).unwrap_or_default();
+            let place = format!("the backend {address} of {kind} {}", route.name());
+            return Ok(Some(finding(kind, route, report, &place)));
         }
     }
     Ok(None)

@@ -1,14 +1,16 @@
 //! Deployments, StatefulSets, DaemonSets and Jobs: the controller's own work, then the Pods.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_reasons::job::LAST_EXIT;
+use sampan_reasons::kubelet::Eviction;
 use serde_json::Value;
 
 use super::cluster::{self, CONTROLLERS};
 use super::{
     container, examine, exposure, finalizers, host_data, kubectl, pod, rollout, scaling, scheduling,
 };
+use crate::foreign;
 use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
 use crate::problems::Severity;
@@ -19,6 +21,7 @@ use crate::report::{Finding, Layer, ROLLOUT_SECONDS};
 const MAX_RETRIES: i64 = 6;
 /// Evictions recur if this many hours of the last day have had one.
 const MIN_EVICTION_HOURS: usize = 3;
+const HOUR: i64 = 3600;
 
 /// The rule that calls a method of [`Workload`].
 macro_rules! method {
@@ -35,10 +38,10 @@ macro_rules! replicated {
             (Layer::Controller, |_, object| finalizers($kind, object)),
             method!(Api, $kind, refused),
             method!(Controller, $kind, not_processed),
+            method!(Node, $kind, recurring_evictions),
             method!(None, $kind, broken_pod),
             method!(Controller, $kind, incomplete),
             method!(Scheduler, $kind, empty),
-            method!(Node, $kind, recurring_evictions),
             (Layer::Config, |reader, object| {
                 scaling::of_workload(reader, $kind, object)
             }),
@@ -111,6 +114,14 @@ pub(super) fn has_working_pod(reader: &Reader<'_>, kind: Kind, object: &Value) -
                 .is_none_or(|finding| finding.listing.severity == Severity::Warning)
     };
     Workload::read(reader, kind, object).is_ok_and(|workload| workload.pods.iter().any(works))
+}
+
+/// An operator replaces an evicted Pod by one of the same name, and no workload shows that.
+pub(super) fn evicted_predecessors(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    if pod.controller().is_none() || super::grouping::maker(Kind::Pod, pod).is_some() {
+        return Ok(None);
+    }
+    Workload::read(reader, Kind::Pod, pod)?.recurring_evictions()
 }
 
 impl<'r, 'a> Workload<'r, 'a> {
@@ -267,14 +278,10 @@ impl<'r, 'a> Workload<'r, 'a> {
 
     /// Refines a finding about a Pod of an unfinished Job. Only a failed attempt uses up a retry, so nothing else ends.
     fn within_retries(&self, mut finding: Finding) -> Finding {
-        let restarts = |pod: &Value| {
-            let counts = container::statuses(pod).map(|status| status.int("restartCount"));
-            counts.fold(0, i64::saturating_add)
-        };
         let has_failed = |pod: &Value| {
             let mut statuses = container::statuses(pod);
             pod::is_finished(pod)
-                || restarts(pod) > 0
+                || container::restarts(pod) > 0
                 || statuses.any(|status| status.int("state.terminated.exitCode") != 0)
         };
         let name = finding.path.first().map_or("", |step| step.name.as_str());
@@ -284,7 +291,7 @@ impl<'r, 'a> Workload<'r, 'a> {
             .any(|pod| pod.name() == name && has_failed(pod));
         let live = self.pods.iter().filter(|pod| is_live(pod));
         let failures = live.fold(self.object.int("status.failed"), |sum, pod| {
-            sum.saturating_add(restarts(pod))
+            sum.saturating_add(container::restarts(pod))
         });
 
         if !is_attempt || failures > MAX_RETRIES {
@@ -297,32 +304,61 @@ impl<'r, 'a> Workload<'r, 'a> {
         ))
     }
 
-    /// A replacement hides each eviction, but the evicted Pods stay.
-    fn recurring_evictions(&self) -> Outcome {
-        const HOUR: i64 = 3600;
-        let hours_ago = |pod: &Value| {
+    /// The evictions of the last day, the latest first: the age in seconds, the node and the kubelet's message. A
+    /// ReplicaSet leaves its evicted Pods. Other controllers delete theirs, and only the events stay, for an hour.
+    fn evictions(&self) -> Vec<(i64, &'r str, &'r str)> {
+        let now = self.reader.facts.now;
+        let mut by_uid = BTreeMap::new();
+        for event in self
+            .reader
+            .events_with(pod::EVICTIONS, self.object.namespace())
+        {
+            let name = event.text("involvedObject.name");
+            let stem = name.rsplit_once('-').filter(|_| self.kind != Kind::Pod);
+            let creator = stem.map_or(name, |(stem, _)| stem);
+            if self.creators.iter().any(|own| own.name() == creator) {
+                let (node, message) = (event.text("source.host"), event.text("message"));
+                let uid = event.text("involvedObject.uid");
+                by_uid.insert(uid, (now - event_time(event), node, message));
+            }
+        }
+        for &pod in &self.pods {
             let conditions = pod.list("status.conditions").iter();
-            let ended = conditions
-                .filter_map(|condition| condition.time("lastTransitionTime"))
-                .max();
-            Some((self.reader.facts.now - ended?) / HOUR).filter(|hours| *hours < 24)
-        };
-        let is_recent =
-            |pod: &&Value| pod.text("status.reason") == "Evicted" && hours_ago(pod).is_some();
-        let evicted = Vec::from_iter(self.pods.iter().copied().filter(is_recent));
-        let hours = BTreeSet::from_iter(evicted.iter().filter_map(|pod| hours_ago(pod)));
+            let ended = conditions.filter_map(|condition| condition.time("lastTransitionTime"));
+            if let ("Evicted", Some(ended)) = (pod.text("status.reason"), ended.max()) {
+                let (node, message) = (pod.text("spec.nodeName"), pod.text("status.message"));
+                by_uid.insert(pod.text("metadata.uid"), (now - ended, node, message));
+            }
+        }
+        let mut all = Vec::from_iter(by_uid.into_values().filter(|(age, ..)| *age < 24 * HOUR));
+        all.sort_unstable();
+        all
+    }
 
-        let last = evicted.last().filter(|_| hours.len() >= MIN_EVICTION_HOURS);
-        Ok(last.map(|pod| {
-            let cause = format!(
-                "{} Pods of {} were evicted within a day, the last from node {}: {}",
-                evicted.len(),
-                self.title(),
-                pod.text("spec.nodeName"),
-                pod.text("status.message")
-            );
-            let finding = Finding::about(Layer::Node, cause, Kind::Pod, pod);
-            finding.warning().with(self.counts())
+    /// A replacement hides each eviction. One at the Pod's own limit is bound to recur.
+    fn recurring_evictions(&self) -> Outcome {
+        let all = self.evictions();
+        let Some(&(age, node, message)) = all.first() else {
+            return Ok(None);
+        };
+        let hours = BTreeSet::from_iter(all.iter().map(|(age, ..)| age / HOUR));
+        let in_last_hour = all.iter().filter(|(age, ..)| *age < HOUR).count() as i64;
+        let is_recurring = hours.len() >= MIN_EVICTION_HOURS
+            || in_last_hour > self.desired().max(1) + 1
+            || (age < HOUR && Eviction::parse(message) == Eviction::OwnStorageLimit);
+        if !is_recurring {
+            return Ok(None);
+        }
+
+        let (title, count) = (self.title(), all.len());
+        let cause = format!("{title} was evicted from node {node} ({count} in a day): {message}");
+        let finding =
+            Finding::about(Layer::Node, cause, self.kind, self.object).with(self.counts());
+        Ok(Some(match self.broken_pod()? {
+            None => finding.warning(),
+            // The replacement is still starting.
+            Some(other) if other.listing.grace.is_some() && age < ROLLOUT_SECONDS => finding,
+            Some(other) => other,
         }))
     }
 
@@ -458,7 +494,12 @@ impl<'r, 'a> Workload<'r, 'a> {
         };
         let mut cause = format!("{} has failed: {}", self.title(), condition.text("message"));
         if let Some(exit) = self.reader.event(self.object, &[LAST_EXIT]) {
-            cause += &format!("; {}", exit.text("message"));
+            let message = exit.text("message");
+            let code = message
+                .rsplit(' ')
+                .next()
+                .and_then(|word| word.parse().ok());
+            cause += &format!("; {message}{}", foreign::exit_meaning(code.unwrap_or(0)));
         }
         let mut own = self.controller(cause);
         if condition["reason"] == "DeadlineExceeded" {

@@ -13,11 +13,7 @@ fn with_copies(copies: &[(&str, &str)]) -> World {
     let inventory = json!({"volumes": entries.collect::<Value>()}).to_string();
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
     World::healthy()
-        .with(
-            Kind::Node,
-            "pi",
-            json!({"metadata": {"annotations": {"sampan.io/unused-volumes": inventory}}}),
-        )
+        .pi(json!({"metadata": {"annotations": {"sampan.io/unused-volumes": inventory}}}))
         .pod(json!({"spec": {"volumes": volumes}}))
 }
 

@@ -34,7 +34,7 @@ fn scaled_to_zero() -> World {
     let spec = json!({"replicas": 0, "template": {"metadata": {"labels": labels}}});
     World::healthy()
         .with(Kind::Deployment, "game", json!({"spec": spec}))
-        .with(Kind::Service, "web", json!({"spec": {"selector": labels}}))
+        .service(json!({"spec": {"selector": labels}}))
 }
 
 /// With a Service `db` whose selector matches nothing.
@@ -62,7 +62,7 @@ async fn what_is_intended_or_unused_is_a_remark() {
             "suspended",
         ),
         (
-            world().with(Kind::Node, "pi", json!({"spec": {"unschedulable": true}})),
+            world().pi(json!({"spec": {"unschedulable": true}})),
             "node/pi",
             "cordoned",
         ),

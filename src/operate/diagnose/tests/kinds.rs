@@ -143,7 +143,7 @@ async fn autoscalers_budgets_quotas_and_charts_name_their_obstacle() {
         .with(Kind::PodDisruptionBudget, "web", json!({"spec": {"selector": selector, "minAvailable": 1}}))
         .with(Kind::ResourceQuota, "small", json!({"status": {"hard": {"pods": "1", "cpu": "2"}, "used": {"pods": "1", "cpu": "500m"}}}))
         .with(Kind::HelmChart, "app", conditions("Ready", "False", "values don't meet the schema"))
-        .with(Kind::Node, "pi", json!({"spec": {"unschedulable": true}}));
+        .pi(json!({"spec": {"unschedulable": true}}));
     for (object, layer, words) in [
         ("hpa/web", Layer::Config, "has no cpu request"),
         ("deploy/web", Layer::Config, "has no cpu request"),
@@ -242,14 +242,8 @@ async fn a_chart_without_its_namespace_is_told_to_create_it() {
 
 #[tokio::test(start_paused = true)]
 async fn an_overview_prints_each_cause_once() {
-    let world = World::healthy().container(json!({"state": {"terminated": {"exitCode": 1}}}));
-    let facts = Facts {
-        now: NOW,
-        ..Facts::default()
-    };
-    let evaluate =
-        |facts: &Facts, pending: &_| (false, rules::overview(facts, pending, "").to_string());
-    let text = gather::gather(facts, DETAIL_TIMEOUT, |query| world.fetch(query), evaluate).await;
+    let world = World::healthy().exited();
+    let text = world.overview(false).await.to_string();
     assert_eq!(text.matches("  cause:").count(), 1, "{text}");
     assert!(text.contains("affects:  service/web -n shop"), "{text}");
 }
@@ -264,9 +258,11 @@ async fn a_machine_that_has_another_name_is_not_called_switched_off() {
         ("192.0.2.1", "now runs as node new"),
         ("192.0.2.2", "has stopped reporting"),
     ] {
-        let world = World::healthy()
-            .with(Kind::Node, "pi", node("Unknown", "192.0.2.1"))
-            .with(Kind::Node, "new", node("True", address));
+        let world = World::healthy().pi(node("Unknown", "192.0.2.1")).with(
+            Kind::Node,
+            "new",
+            node("True", address),
+        );
         world.expect("pod/web", Layer::Node, words).await;
     }
 }

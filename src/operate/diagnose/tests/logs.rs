@@ -10,7 +10,7 @@ pub(super) fn crashed(line: &str) -> World {
         .pod(json!({"spec": {"containers": [container], "volumes": [{"name": "files"}], "securityContext": {"runAsUser": 1000}}}))
         .with(Kind::Service, "db", json!({"spec": {"clusterIP": "10.43.0.5", "selector": {"app": "db"}, "ports": [{"port": 5432}]}}))
         .with(Kind::Service, "cache", json!({"metadata": {"namespace": "data"}}))
-        .container(json!({"state": {"terminated": {"exitCode": 1}}}))
+        .exited()
         .responding(log, Ok(line.into()))
 }
 
@@ -166,11 +166,7 @@ async fn an_imported_image_and_a_newline_in_a_password_are_noticed() {
     let world = crashed("password authentication failed")
         .running(container)
         .with(Kind::Secret, "db", json!({"data": {"password": "eAo="}}))
-        .with(
-            Kind::Node,
-            "pi",
-            json!({"status": {"images": [{"names": ["library/app:latest"]}]}}),
-        );
+        .pi(json!({"status": {"images": [{"names": ["library/app:latest"]}]}}));
     world
         .expect("pod/web", Layer::Container, "ends with a newline")
         .await;
@@ -284,6 +280,8 @@ async fn a_message_names_the_cause_behind_a_log_a_probe_or_a_pull() {
         .pod(json!({"spec": {"containers": [{"name": "main", "image": "hub.lan/app"}]}}))
         .container(json!({"state": {"waiting": waiting}}));
 
+    let trace = format!("OutOfMemoryError{}", "\n\tat Main.run".repeat(30));
+    let aborted = json!({"state": {"terminated": {"exitCode": 134}}});
     for (world, words) in [
         (
             crashed("error: Adapter disconnected\ninfo: Stopped"),
@@ -298,6 +296,8 @@ async fn a_message_names_the_cause_behind_a_log_a_probe_or_a_pull() {
             crashed("db:5432 - no response"),
             "Service db matches no Pod",
         ),
+        (crashed(&trace), "heap is full"),
+        (crashed("").container(aborted), "code 134 (SIGABRT"),
         (hanging, "(exec): its command hangs"),
         (unresolved, "whose name does not resolve"),
     ] {

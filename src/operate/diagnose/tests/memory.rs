@@ -114,3 +114,54 @@ async fn evictions_count_if_they_are_spread_over_a_day() {
         world.expect_list(&Vec::from_iter(problem)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn evictions_count_although_their_pods_are_gone() {
+    let full = "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". ";
+    let killed = json!({"name": "main", "state": {"terminated": {"exitCode": 137}}});
+    let killed = json!({"metadata": {"uid": "0"}, "status": {"conditions": [], "containerStatuses": [killed]}});
+    for kind in [Kind::StatefulSet, Kind::DaemonSet] {
+        for (count, message, pod, severity) in [
+            (1, "low on memory", json!({}), None),
+            (3, "low on memory", json!({}), Some(Severity::Warning)),
+            (1, full, json!({}), Some(Severity::Warning)),
+            (
+                3,
+                full,
+                super::problems::pending(5),
+                Some(Severity::Critical),
+            ),
+            (1, "low on memory", killed.clone(), Some(Severity::Critical)),
+        ] {
+            let status =
+                json!({"desiredNumberScheduled": 1, "numberAvailable": 1, "availableReplicas": 1});
+            let spec = json!({"replicas": 1, "updateStrategy": {"type": "OnDelete"}});
+            let mut world = World::healthy()
+                .with(kind, "db", json!({"spec": spec, "status": status}))
+                .pod(owned_by(&kind.to_string(), "db"))
+                .pod(pod);
+            for index in 0..count {
+                let about = json!({"name": "db-0", "uid": index.to_string()});
+                let event = json!({"involvedObject": about, "reason": "Evicted", "message": message, "lastTimestamp": ago(9 + 90 * index)});
+                world = world.with(Kind::Event, &index.to_string(), event);
+            }
+            let key = format!("{}/shop/db", kind.lowercase());
+            let expected = Vec::from_iter(severity.map(|severity| (key.as_str(), severity)));
+            for problem in world.expect_list(&expected).await.problems {
+                assert!(problem.cause.contains(&message[..13]), "{problem:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_may_end_with_success_unless_clients_miss_it() {
+    for (app, lasted, is_listed) in [("db", 60, false), ("db", 0, true), ("web", 60, true)] {
+        let exit = json!({"exitCode": 0, "startedAt": ago(9 + lasted), "finishedAt": ago(9)});
+        let status = json!({"conditions": [], "containerStatuses": [{"name": "main", "state": {"terminated": exit}}]});
+        let patch = json!({"metadata": {"labels": {"app": app}}, "status": status});
+        let problem = is_listed.then_some(("deployment/shop/db", Severity::Critical));
+        let world = World::healthy().app("db", patch);
+        world.expect_list(&Vec::from_iter(problem)).await;
+    }
+}

@@ -6,11 +6,7 @@ const PARTIAL: &str = "what could be checked";
 
 fn with_condition(kind: &str, status: &str, message: &str) -> World {
     let conditions = json!([{"type": "Ready", "status": "True"}, {"type": kind, "status": status, "message": message}]);
-    World::healthy().with(
-        Kind::Node,
-        "pi",
-        json!({"status": {"conditions": conditions}}),
-    )
+    World::healthy().pi(json!({"status": {"conditions": conditions}}))
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,7 +65,7 @@ async fn a_missing_path_to_a_remote_site_is_only_a_remark() {
 
 #[tokio::test(start_paused = true)]
 async fn ports_that_cannot_be_probed_are_not_called_healthy() {
-    let manual = World::healthy().with(Kind::Service, "web", json!({"spec": {"selector": null}}));
+    let manual = World::healthy().service(json!({"spec": {"selector": null}}));
     for (name, layer, words) in [
         (
             "",
@@ -87,7 +83,7 @@ async fn ports_that_cannot_be_probed_are_not_called_healthy() {
     }
     let udp = json!({"spec": {"ports": [{"port": 53, "targetPort": 53, "protocol": "UDP"}]}});
     let world = World::healthy()
-        .with(Kind::Service, "web", udp)
+        .service(udp)
         .pod(json!({"spec": {"containers": [{"name": "main"}]}}));
     world
         .expect(
@@ -179,7 +175,7 @@ async fn a_client_counts_only_if_its_egress_policies_let_it_connect() {
 #[tokio::test(start_paused = true)]
 async fn an_ingress_depends_only_on_the_ports_that_it_routes_to() {
     let ports = json!([{"port": 80, "targetPort": 8080}, {"port": 81, "targetPort": "admin"}]);
-    let world = World::healthy().with(Kind::Service, "web", json!({"spec": {"ports": ports}}));
+    let world = World::healthy().service(json!({"spec": {"ports": ports}}));
     world.expect("svc/web", Layer::Service, "port 81").await;
     world.expect("ing/web", Layer::None, "is healthy").await;
     let route = json!({"spec": {"defaultBackend": {"service": {"port": {"number": 81}}}}});
@@ -193,23 +189,18 @@ async fn an_ingress_depends_only_on_the_ports_that_it_routes_to() {
 async fn a_service_that_publishes_unready_pods_only_needs_them_to_run() {
     let world = World::healthy().pod(json!({"status": {"conditions": []}}));
     world.expect("svc/web", Layer::Probe, "not ready").await;
-    let world = world.with(
-        Kind::Service,
-        "web",
-        json!({"spec": {"publishNotReadyAddresses": true}}),
-    );
+    let world = world.service(json!({"spec": {"publishNotReadyAddresses": true}}));
     world.expect("svc/web", Layer::None, "is healthy").await;
     world
-        .container(json!({"state": {"terminated": {"exitCode": 1}}}))
+        .exited()
         .expect("svc/web", Layer::Container, "code 1")
         .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_declared_port_that_is_closed_hints_at_loopback() {
-    let refused = "error trying to reach service: cannot connect: connection refused";
     World::healthy()
-        .responding(port_query(), Err(Failure::Status(503, refused.into())))
+        .refusing()
         .expect("svc/web", Layer::Service, "127.0.0.1 only")
         .await;
 }
@@ -223,7 +214,7 @@ async fn a_service_names_its_workload_that_is_scaled_to_zero() {
             "idle",
             json!({"spec": {"replicas": 0, "template": {"metadata": {"labels": labels}}}}),
         )
-        .with(Kind::Service, "web", json!({"spec": {"selector": labels}}))
+        .service(json!({"spec": {"selector": labels}}))
         .expect("svc/web", Layer::Service, "Deployment idle is scaled to 0")
         .await;
 }
@@ -303,10 +294,9 @@ async fn an_httproute_is_followed_to_its_gateway_and_its_pods() {
 #[tokio::test(start_paused = true)]
 async fn a_port_of_the_other_protocol_is_named() {
     let container = json!({"name": "main", "ports": [{"containerPort": 8080, "protocol": "UDP"}]});
-    let refused = "error trying to reach service: cannot connect: connection refused";
     World::healthy()
         .running(container)
-        .responding(port_query(), Err(Failure::Status(503, refused.into())))
+        .refusing()
         .expect("svc/web", Layer::Service, "only for another protocol")
         .await;
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use sampan_api::Status;
 use sampan_client::{Client, Error, List, Request, Transport, WatchStream};
 
@@ -26,9 +26,10 @@ impl World {
         let fetch = |query: Query| async move {
             let is_object = matches!(
                 query,
-                Query::Get(..) | Query::List(..) | Query::Named(..) | Query::IngressEvents(_)
+                Query::Get(..) | Query::List(..) | Query::Named(..) | Query::Events(..)
             );
-            if is_passive && !is_object && !matches!(query, Query::Readyz | Query::Members) {
+            let is_served = matches!(query, Query::Readyz | Query::Members | Query::Port { .. });
+            if is_passive && !is_object && !is_served {
                 return Err(Failure::not_requested());
             }
             let mut value = self.fetch(query).await?;
@@ -96,11 +97,7 @@ impl World {
     fn reporting(self, message: &str) -> Self {
         let checks = json!({"type": "NodeCheckFailed", "status": "False", "message": message});
         let conditions = json!([{"type": "Ready", "status": "True"}, checks]);
-        self.with(
-            Kind::Node,
-            "pi",
-            json!({"status": {"conditions": conditions}}),
-        )
+        self.pi(json!({"status": {"conditions": conditions}}))
     }
 
     fn members(self, responsive: &[(&str, bool)]) -> Self {
@@ -226,12 +223,25 @@ async fn a_server_with_logs_names_the_cause_and_the_app_but_no_line_and_no_pod()
             .app("db", crashed())
             .with(Kind::Lease, "pi", lease);
         let server = Arc::new(Server(Mutex::new(world)));
-        let respond = |text: &'static str| -> crate::ServerRoutes {
-            Arc::new(move |_| Box::pin(std::future::ready(Ok(text.into()))))
-        };
-        let source = Source::in_process(Client::new(server), respond(""), "https://s");
+        let health = Arc::new(|_| async { Ok("".into()) }.boxed());
+        // The node responds later than an evaluation waits, and only once.
+        let unread = Arc::new(Mutex::new(Some(line)));
+        let logs = Arc::new(move |_| {
+            let text = unread.lock().unwrap().take().map(Value::from);
+            let fact = text.ok_or(Failure::Timeout(TIMEOUT));
+            tokio::time::sleep(Duration::from_secs(15))
+                .map(|()| fact)
+                .boxed()
+        });
+        let source = Source::in_process(Client::new(server), health, "https://s").with_pods(logs);
+        let mut list = source.problems().await;
+        assert!(list.problems[0].is_symptom, "{list:?}");
+        for _ in 0..3 {
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            list = source.problems().await;
+            assert!(!list.problems[0].is_symptom, "{list:?}");
+        }
 
-        let list = source.with_logs(respond(line)).problems().await;
         let problem = &list.problems[0];
         assert!(
             problem
@@ -282,9 +292,7 @@ async fn a_node_without_a_pod_range_is_a_problem_with_a_remedy() {
         let node =
             json!({"metadata": {"creationTimestamp": ago(age)}, "status": {"conditions": [ready]}});
         let ranged = json!({"spec": {"podCIDR": "10.42.0.0/24"}});
-        World::healthy()
-            .with(Kind::Node, "pi", ranged)
-            .with(Kind::Node, "new", node)
+        World::healthy().pi(ranged).with(Kind::Node, "new", node)
     };
     waiting(10).expect_list(&[]).await;
     let list = waiting(90)
@@ -308,9 +316,7 @@ async fn copies_of_a_card_at_two_sites_are_two_machines() {
         ("home", "now runs as node pi"),
         ("shed", "stopped reporting"),
     ] {
-        let world = World::healthy()
-            .with(Kind::Node, "pi", card("home"))
-            .node("far", "Unknown");
+        let world = World::healthy().pi(card("home")).node("far", "Unknown");
         world
             .with(Kind::Node, "far", card(site))
             .expect("node/far", Layer::Node, words)
@@ -507,7 +513,7 @@ async fn a_store_that_takes_no_writes_leaves_the_list_incomplete() {
 async fn a_port_that_is_not_http_gets_a_bare_connection_or_is_unchecked() {
     let ports = json!({"spec": {"ports": [{"port": 5432, "targetPort": 5432}]}});
     let mut world = World::healthy()
-        .with(Kind::Service, "web", ports)
+        .service(ports)
         .pod(json!({"status": {"podIP": "10.42.0.1"}}));
     let diagnosis = world.why("service/web").await;
     let text = diagnosis.to_string();

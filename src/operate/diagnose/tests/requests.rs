@@ -9,11 +9,7 @@ fn routed(server: fn(&Probe) -> Exchange) -> World {
     let spec = json!({"defaultBackend": null, "rules": [{"host": "shop.test", "http": {"paths": [path]}}]});
     let world = World::healthy()
         .with(Kind::Ingress, "web", json!({"spec": spec}))
-        .with(
-            Kind::Node,
-            "pi",
-            json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
-        )
+        .pi(json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}))
         .responding(Query::Resolve("shop.test".into()), Ok(json!(["192.0.2.1"])));
     World {
         server: Some(server),
@@ -244,7 +240,7 @@ async fn a_url_is_followed_from_its_name_to_its_pod() {
         .expect("http://shop.test/app", Layer::Dns, "does not resolve")
         .await;
     let ports = json!({"spec": {"type": "NodePort", "ports": [{"port": 80, "targetPort": 8080, "nodePort": 30080}]}});
-    let world = world.with(Kind::Service, "web", ports);
+    let world = world.service(ports);
     world
         .expect("192.0.2.1:30080", Layer::None, "is healthy")
         .await;
@@ -254,7 +250,7 @@ async fn a_url_is_followed_from_its_name_to_its_pod() {
     world
         .expect("pi.test:30080", Layer::Dns, "does not resolve")
         .await;
-    let crashed = world.container(json!({"state": {"terminated": {"exitCode": 1}}}));
+    let crashed = world.exited();
     let text = crashed.why("http://shop.test/app").await.to_string();
     assert!(
         text.starts_with("http://shop.test/app → ingress/web → service/web → pod/web\n"),
@@ -266,11 +262,7 @@ async fn a_url_is_followed_from_its_name_to_its_pod() {
 async fn a_pool_address_is_not_trusted_because_a_node_reaches_it() {
     let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.240"}]}, "conditions": [{"reason": "AddressPool"}]});
     let balanced = |server| {
-        routed(server).with(
-            Kind::Service,
-            "web",
-            json!({"spec": {"type": "LoadBalancer"}, "status": status}),
-        )
+        routed(server).service(json!({"spec": {"type": "LoadBalancer"}, "status": status}))
     };
     let rows: [Row; 3] = [
         (
@@ -321,11 +313,8 @@ async fn an_ingress_route_is_compiled_followed_and_tried() {
     world
         .expect("ingressroute/web", Layer::Ingress, "listens on no node")
         .await;
-    let world = world.with(
-        Kind::Node,
-        "pi",
-        json!({"metadata": {"annotations": {sampan_ingress::PORTS_ANNOTATION: "80,443"}}}),
-    );
+    let world = world
+        .pi(json!({"metadata": {"annotations": {sampan_ingress::PORTS_ANNOTATION: "80,443"}}}));
     world
         .expect("ingressroute/web", Layer::None, "is healthy")
         .await;
@@ -418,11 +407,7 @@ async fn a_route_is_tried_on_the_port_of_its_entry_point() {
         "web",
         json!({"spec": {"ingressClassName": "external"}}),
     )
-    .with(
-        Kind::Node,
-        "pi",
-        json!({"metadata": {"annotations": {"sampan.io/ingress-ports": "8080"}}}),
-    );
+    .pi(json!({"metadata": {"annotations": {"sampan.io/ingress-ports": "8080"}}}));
     for subject in ["ingress/web", "http://shop.test:8080/app"] {
         world.expect(subject, Layer::None, "is healthy").await;
     }
@@ -447,4 +432,23 @@ async fn a_bad_gateway_from_the_pod_itself_is_not_blamed_on_the_protocol() {
         .responding(root_query(true), Err(closed))
         .expect("ing/web", Layer::Ingress, "application itself")
         .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_route_is_judged_at_another_site_only_from_there() {
+    let metadata = json!({"labels": {"sampan.io/link": "wan"}});
+    let shed = json!({"metadata": metadata, "status": {"addresses": [{"address": "192.0.2.9"}]}});
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"ip": "192.0.2.9"}]}});
+    let mut world = routed(|probe| match probe.address.to_string().as_str() {
+        "192.0.2.1" => response(200, ""),
+        _ => secure(probe, |served| {
+            served.common_name = sampan_ingress::FALLBACK_CERTIFICATE.into()
+        }),
+    })
+    .with(Kind::Node, "shed", shed)
+    .with(Kind::Ingress, "web", json!({"status": status}));
+    world.expect("ing/web", Layer::None, "is healthy").await;
+
+    world.local.as_mut().unwrap().name = Some("shed".to_owned());
+    world.expect("ing/web", Layer::None, "serve-on").await;
 }

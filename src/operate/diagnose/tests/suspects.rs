@@ -67,8 +67,15 @@ async fn a_service_link_is_blamed_only_if_the_log_is_about_a_port() {
         .expect("pod/web", Layer::Container, "WEB_PORT=tcp://10.43.0.9:80")
         .await;
     let unlinked = world.pod(json!({"spec": {"enableServiceLinks": false}}));
-    for world in [unlinked, crashed("no licence")] {
-        let cause = world.why("pod/web").await.finding.cause;
+    let unrelated = [
+        "no licence",
+        "Listening on tcp://0.0.0.0:80",
+        "SMTP_PORT: bad port",
+    ];
+    let namesake = json!({"name": "main", "image": "web"});
+    let worlds = unrelated.map(|line| crashed(line).running(namesake.clone()));
+    for world in worlds.into_iter().chain([unlinked]) {
+        let cause = world.why("pod/web").await.to_string();
         assert!(!cause.contains("WEB_PORT"), "{cause}");
     }
 }
@@ -236,7 +243,7 @@ async fn a_memory_limit_in_millibytes_is_not_blamed_on_the_node() {
 async fn a_wildcard_under_the_search_domain_is_named_on_a_node() {
     let log = log_query("web");
     let mut world = World::healthy()
-        .container(json!({"state": {"terminated": {"exitCode": 1}}}))
+        .exited()
         .responding(
             log,
             Ok("certificate is valid for nas.home.test, not example.org".into()),

@@ -23,11 +23,14 @@ fn failing(address: &str, age: i64, fault: Fault) -> World {
 
 #[tokio::test(start_paused = true)]
 async fn a_route_whose_requests_fail_takes_its_app_down_with_the_cause() {
-    let wrong_port = failing("10.42.0.1:80", 9, Fault::Refused).with(
-        Kind::Service,
-        "web",
-        json!({"spec": {"ports": [{"port": 80, "targetPort": 80}]}}),
-    );
+    let wrong_port = failing("10.42.0.1:80", 9, Fault::Refused)
+        .service(json!({"spec": {"ports": [{"port": 80, "targetPort": 80}]}}));
+    // No ingress sees the clients of a NodePort.
+    let ready = json!([{"type": "Ready", "status": "True", "lastTransitionTime": ago(200)}]);
+    let exposed = World::healthy()
+        .pod(json!({"status": {"conditions": ready}}))
+        .service(json!({"spec": {"type": "NodePort"}}))
+        .refusing();
     for (world, words) in [
         (
             wrong_port,
@@ -35,8 +38,13 @@ async fn a_route_whose_requests_fail_takes_its_app_down_with_the_cause() {
         ),
         (
             failing("10.42.0.1:8080", 9, Fault::NotHttp),
-            "at port 8080 of Pod web with 502: it closes",
+            "Visitors get 502 from port 8080 of Pod web: it closes",
         ),
+        (
+            failing("10.42.0.1:8080", 9, Fault::ForwardAuth),
+            "The login service of Ingress web does not answer",
+        ),
+        (exposed, "targetPort 8080, but Pod web refuses connections"),
     ] {
         let list = world.overview(true).await.list;
         let [problem] = &list.problems[..] else {

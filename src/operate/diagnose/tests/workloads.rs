@@ -81,18 +81,13 @@ async fn a_rejection_by_affinity_names_the_pod_and_the_term() {
     }
 }
 
-fn refused() -> Fact {
-    let text = "error trying to reach service: cannot connect: connection refused";
-    Err(Failure::Status(503, text.into()))
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_workload_is_not_healthy_while_its_service_or_site_fails() {
     deployed()
         .expect("deploy/web", Layer::None, "is healthy")
         .await;
     deployed()
-        .responding(port_query(), refused())
+        .refusing()
         .expect("deploy/web", Layer::Service, "refuses connections")
         .await;
     let mut world = deployed();
@@ -114,14 +109,14 @@ async fn a_selector_that_takes_in_another_workload_is_named() {
         .expect("svc/web", Layer::None, "spreads its traffic")
         .await;
     world
-        .responding(port_query(), refused())
+        .refusing()
         .expect("svc/web", Layer::Service, "add part=app to the selector")
         .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_closed_port_is_narrowed_down_by_the_command_and_the_log() {
-    let world = World::healthy().responding(port_query(), refused());
+    let world = World::healthy().refusing();
     let container = json!({"name": "main", "args": ["--host=127.0.0.1"]});
     let local = world.clone().running(container);
     local
@@ -163,11 +158,7 @@ async fn a_stateful_set_must_name_its_headless_service() {
                 json!({"spec": {"serviceName": name}}),
             )
             .pod(owned_by("StatefulSet", "db"))
-            .with(
-                Kind::Service,
-                "web",
-                json!({"spec": {"clusterIP": address}}),
-            )
+            .service(json!({"spec": {"clusterIP": address}}))
             .expect("sts/db", layer, words)
             .await;
     }
@@ -214,7 +205,7 @@ async fn a_missing_feature_names_the_node_to_upgrade() {
     let old = json!({"status": {"nodeInfo": {"kubeletVersion": "v1.36.2+sampan0.3.0"}}});
     let reason = "node(s) didn't match Pod's required features: PodCertificateProjection";
     World::healthy()
-        .with(Kind::Node, "pi", old)
+        .pi(old)
         .with(Kind::Pod, "next", unschedulable(reason))
         .expect(
             "pod/next",

@@ -19,6 +19,8 @@ use crate::support::{attempt, eventually, run, tools};
 const SECRET: &str = "hunter2";
 const TOPIC: &str = "hunter2-topic";
 const APPS: usize = 10;
+/// Follows the names of the apps that a dead node has taken down.
+const ALARM: &str = " more are down: ";
 const DEADLINE: Duration = Duration::from_secs(120);
 const SERVERS: [&str; 3] = ["a", "b", "c"];
 
@@ -259,10 +261,11 @@ fn a_dead_node_gives_one_message_and_one_on_its_return_across_leader_changes() {
     let died = Instant::now();
     wait_for_critical_problems(&servers[leader(&servers[0])], 1);
     change_leader(&lan, &mut servers);
-    let texts = wait_for_messages(&ntfy, "Critical: ", 1);
+    let texts = wait_for_messages(&ntfy, ALARM, 1);
     println!("after {:.0?}", died.elapsed());
     assert!(died.elapsed() < DEADLINE);
-    assert_eq!(texts[0].matches("Critical: ").count(), 1);
+    assert_eq!(texts[0].matches(ALARM).count(), 1);
+    assert!(!texts[0].contains("Critical: "), "{}", texts[0]);
     for part in ["node d", "\nnext: ", "deployment/app0 -n default"] {
         assert!(texts[0].to_lowercase().contains(part), "{}", texts[0]);
     }
@@ -277,10 +280,15 @@ fn a_dead_node_gives_one_message_and_one_on_its_return_across_leader_changes() {
     change_leader(&lan, &mut servers);
     lan.connect(3, true);
     // The test machine may have warnings of its own.
-    let alarm = texts[0].lines().find(|line| line.starts_with("Critical: "));
-    let texts = wait_for_messages(&ntfy, &alarm.unwrap().replace("Critical", "Resolved"), 1);
+    let (_, cause) = texts[0]
+        .lines()
+        .find_map(|line| line.split_once(ALARM))
+        .unwrap();
+    let resolved = format!("Resolved: {}{}", cause[..1].to_uppercase(), &cause[1..]);
+    let texts = wait_for_messages(&ntfy, &resolved, 1);
     wait_for_apps(&servers[0]);
-    wait_for_messages(&ntfy, "Critical: ", 1);
+    let alarms = ntfy.messages(TOPIC).into_iter();
+    assert_eq!(alarms.filter(|message| message["priority"] == 4).count(), 1);
 
     eventually("the same came by mail", || {
         let mails = mail.mails();
@@ -288,7 +296,8 @@ fn a_dead_node_gives_one_message_and_one_on_its_return_across_leader_changes() {
             .iter()
             .any(|one| one["text"] == texts[0].replace('\n', "\r\n") || one["text"] == texts[0]);
         let subjects = mails.iter().map(|one| one["subject"].as_str().unwrap());
-        let alarms = subjects.filter(|subject| subject.starts_with("Critical: "));
+        let alarms =
+            subjects.filter(|subject| subject.contains(ALARM) || subject.starts_with("Critical: "));
         (has_end && alarms.count() == 1)
             .then_some(())
             .ok_or(format!("{mails:?}"))

@@ -23,6 +23,9 @@ const OUTAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::f
 const REFUSAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(900));
 /// An outage of a target counts as lasting after this time, if another target has worked meanwhile.
 const MAX_OUTAGE: Duration = Duration::from_secs(900);
+/// How many mails wait for single recipients, and for how long.
+const MAX_DEFERRED_MAILS: usize = 50;
+const MAX_DEFERRAL: Duration = Duration::from_secs(86_400);
 
 /// The delay before the next attempt, after this many earlier failures.
 fn delay(error: &SendError, failures: u32) -> Duration {
@@ -48,8 +51,19 @@ struct Schedule {
     failing_since: Option<Instant>,
 }
 
+/// A mail that some recipients have, and that the server has refused for others with a 4xx code, as greylisting does.
+struct DeferredMail {
+    target: Target,
+    message: Message,
+    since: Instant,
+    not_before: Instant,
+    failures: u32,
+}
+
 #[derive(Default)]
 pub(crate) struct Delivery {
+    /// The oldest first.
+    deferred: Vec<DeferredMail>,
     /// By target.
     schedules: BTreeMap<String, Schedule>,
     /// When a target last worked, which shows that the network did.
@@ -68,6 +82,10 @@ impl Delivery {
         let named = |name: &String| targets.iter().find(|target| target.name == *name);
         self.schedules
             .retain(|name, one| named(name).is_some_and(|target| target.url == one.url));
+        self.deferred.retain(|mail| {
+            named(&mail.target.name).is_some_and(|target| target.url == mail.target.url)
+                && now < mail.since + MAX_DEFERRAL
+        });
 
         let due = Vec::from_iter(
             targets
@@ -82,19 +100,83 @@ impl Delivery {
         let attempts = due.into_iter().map(|target| {
             let message = next_message(ledger, target, &sender);
             async move {
-                (
-                    target,
-                    message.notices.len(),
-                    target.send(&message, cluster).await,
-                )
+                let result = target.send(&message, cluster).await;
+                (target, message, result)
             }
         });
         let attempts = Vec::from_iter(attempts);
 
-        for (target, count, result) in join_all(attempts).await {
+        for (target, message, result) in join_all(attempts).await {
             let extent = self.lasting_failure(target, &result, now);
             self.schedule(target, &result, now);
-            record(ledger, &target.name, count, result, extent);
+            record(ledger, &target.name, message.notices.len(), &result, extent);
+            if let Err(SendError::Recipient { deferred, .. }) = result {
+                self.defer(target, message, deferred, now);
+            }
+        }
+        self.retry_deferred(ledger, cluster, now).await;
+    }
+
+    fn defer(
+        &mut self,
+        target: &Target,
+        mut message: Message,
+        recipients: Vec<usize>,
+        now: Instant,
+    ) {
+        if recipients.is_empty() {
+            return;
+        }
+        if self.deferred.len() == MAX_DEFERRED_MAILS {
+            tracing::warn!(
+                name = target.name,
+                "too many mails wait for a recipient; dropped the oldest"
+            );
+            self.deferred.remove(0);
+        }
+        message.recipients = recipients;
+        self.deferred.push(DeferredMail {
+            target: target.clone(),
+            message,
+            since: now,
+            not_before: now + REFUSAL_BACKOFF.base(0),
+            failures: 0,
+        });
+    }
+
+    /// Sends the oldest deferred mail that is due to the recipients that lack it.
+    async fn retry_deferred(&mut self, ledger: &mut Ledger, cluster: &Cluster<'_>, now: Instant) {
+        let Some(index) = self.deferred.iter().position(|mail| now >= mail.not_before) else {
+            return;
+        };
+        let mail = &mut self.deferred[index];
+        let name = mail.target.name.clone();
+        let result = mail.target.send(&mail.message, cluster).await;
+        match &result {
+            Ok(()) => mail.message.recipients.clear(),
+            Err(SendError::Recipient { deferred, .. }) => {
+                mail.message.recipients.clone_from(deferred)
+            }
+            Err(error) if error.is_refusal() => mail.message.recipients.clear(),
+            Err(_) => {}
+        }
+        mail.failures += 1;
+        mail.not_before = now + REFUSAL_BACKOFF.base(mail.failures);
+
+        let is_over = mail.message.recipients.is_empty();
+        let is_lasting = result.is_err() && (is_over || now >= mail.since + MAX_OUTAGE);
+        if is_over {
+            self.deferred.remove(index);
+        }
+        // Only a message to all recipients ends a failure that has been announced.
+        if !ledger.lasting_failures.contains_key(&name) {
+            record(
+                ledger,
+                &name,
+                0,
+                &result,
+                is_lasting.then_some(Extent::Partial),
+            );
         }
     }
 
@@ -120,7 +202,7 @@ impl Delivery {
         now: Instant,
     ) -> Option<Extent> {
         match result.as_ref().err()? {
-            SendError::Recipient { .. } => Some(Extent::Partial),
+            SendError::Recipient { code, .. } => (*code >= 500).then_some(Extent::Partial),
             error if error.is_refusal() => Some(Extent::Total),
             _ => {
                 let since = self.schedules.get(&target.name)?.failing_since?;
@@ -178,10 +260,10 @@ fn record(
     ledger: &mut Ledger,
     name: &str,
     count: usize,
-    result: Result<(), SendError>,
+    result: &Result<(), SendError>,
     lasting: Option<Extent>,
 ) {
-    if count > 0 && (result.is_ok() || lasting == Some(Extent::Partial)) {
+    if count > 0 && matches!(result, Ok(()) | Err(SendError::Recipient { .. })) {
         tracing::info!(name, problems = count, "sent a notification");
         ledger.delivered(name, count);
     }

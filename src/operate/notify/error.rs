@@ -38,6 +38,8 @@ pub enum SendError {
         position: usize,
         code: u16,
         text: String,
+        /// The positions of the recipients that it has refused only for now.
+        deferred: Vec<usize>,
     },
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_diagnose::Kind;
-use sampan_diagnose::apps::Recovery;
+use sampan_diagnose::apps::{App, AppState, Recovery};
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, TARGET_KEY_PREFIX};
 use serde::{Deserialize, Serialize};
 
@@ -96,7 +96,13 @@ pub(crate) struct Resolution {
 pub(crate) struct Summary {
     pub(crate) key: String,
     pub(crate) critical: bool,
+    /// The apps and what their users notice, such as `web is down`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) effect: Option<String>,
     pub(crate) cause: String,
+    /// See [`Problem::is_symptom`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_symptom: bool,
     /// The name of the app, if it affects just one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) app: Option<String>,
@@ -115,19 +121,24 @@ pub(crate) struct Notice {
     /// A resolved notice without one counts as [`Outcome::Works`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) outcome: Option<Outcome>,
+    /// It adds the cause to an earlier notice.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_update: bool,
     /// The targets that have not received it yet.
     pub(crate) targets: Names,
 }
 
 impl Summary {
-    pub(crate) fn of(problem: &Problem, first_seen: i64) -> Self {
+    pub(crate) fn of(problem: &Problem, apps: &[App], first_seen: i64) -> Self {
         let affects = problem.affects.iter().take(MAX_AFFECTS);
         let affects = affects.map(|one| one_line(&one.arguments(), MAX_NAME_BYTES));
         let since = problem.since.map_or(first_seen, |since| since.as_second());
         Self {
             key: problem.key.clone(),
             critical: problem.severity == Severity::Critical,
+            effect: effect(problem, apps),
             cause: one_line(&problem.cause, MAX_CAUSE_BYTES),
+            is_symptom: problem.is_symptom,
             app: match &problem.apps[..] {
                 [app] => Some(one_line(app, MAX_NAME_BYTES)),
                 _ => None,
@@ -156,6 +167,39 @@ impl Summary {
             Recovery::Removed => Some(Outcome::Removed),
             Recovery::Unproven => None,
         }
+    }
+}
+
+/// What the users of the apps notice. `None` if the problem is a node's or the cluster's, and has taken no app down.
+fn effect(problem: &Problem, apps: &[App]) -> Option<String> {
+    let is_critical = problem.severity == Severity::Critical;
+    let affected = apps
+        .iter()
+        .filter(|app| problem.affects.contains(&app.subject));
+    let down = Vec::from_iter(affected.filter(|app| is_critical && app.state == AppState::Down));
+    let name = |name: &str| one_line(name, MAX_NAME_BYTES);
+
+    match (&down[..], &problem.apps[..]) {
+        ([], [app]) if !problem.key.starts_with("node/") => {
+            let state = if is_critical { "degraded" } else { "at risk" };
+            Some(format!("{} is {state}", name(app)))
+        }
+        ([], _) => None,
+        ([app], _) if [Kind::CronJob, Kind::Job].contains(&app.subject.kind) => {
+            Some(format!("{} has failed", name(&app.name)))
+        }
+        ([app], _) => Some(format!("{} is down", name(&app.name))),
+        ([first, second], _) => Some(format!(
+            "{} and {} are down",
+            name(&first.name),
+            name(&second.name)
+        )),
+        ([first, second, rest @ ..], _) => Some(format!(
+            "{}, {} and {} more are down",
+            name(&first.name),
+            name(&second.name),
+            rest.len()
+        )),
     }
 }
 
@@ -223,7 +267,7 @@ impl Ledger {
         if list.is_complete {
             self.resolve(list, now);
         }
-        self.announce(&list.problems, targets, now);
+        self.announce(list, targets, now);
         self.trim_outbox();
     }
 
@@ -301,13 +345,15 @@ impl Ledger {
                     outcome: problem.outcome(list),
                     problem,
                     resolved_at: tracked.absent_since,
+                    is_update: false,
                     targets: tracked.targets,
                 });
             }
         }
     }
 
-    fn announce(&mut self, problems: &[Problem], targets: &Names, now: i64) {
+    fn announce(&mut self, list: &ProblemList, targets: &Names, now: i64) {
+        let problems = &list.problems;
         let mut tracked = problems
             .iter()
             .filter_map(|one| self.problems.get(&one.key));
@@ -323,7 +369,21 @@ impl Ledger {
                 None => true,
                 Some(before) => !before.critical && problem.severity == Severity::Critical,
             };
-            let summary = Summary::of(problem, tracked.first_seen);
+            let summary = Summary::of(problem, &list.apps, tracked.first_seen);
+            let has_found_cause = tracked.announced.as_ref().is_some_and(|before| {
+                before.is_symptom && !summary.is_symptom && before.critical == summary.critical
+            });
+            if has_found_cause {
+                tracked.announced = Some(summary.clone());
+            }
+            if has_found_cause && !tracked.targets.is_empty() {
+                self.outbox.push(Notice {
+                    problem: summary.clone(),
+                    is_update: true,
+                    targets: tracked.targets.clone(),
+                    ..Notice::default()
+                });
+            }
             if is_news {
                 tracked.announced = Some(summary.clone());
                 tracked.targets.clear();
@@ -341,9 +401,8 @@ impl Ledger {
                 tracked.targets.extend(uninformed.iter().cloned());
                 self.outbox.push(Notice {
                     problem: summary,
-                    resolved_at: None,
-                    outcome: None,
                     targets: uninformed,
+                    ..Notice::default()
                 });
             }
         }

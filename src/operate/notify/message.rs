@@ -28,6 +28,8 @@ pub(crate) struct Message {
     pub(crate) link: Option<String>,
     /// Empty in a test message.
     pub(crate) notices: Vec<Notice>,
+    /// For a mail that is sent again: the positions of the recipients that lack it, from 1. Empty means all.
+    pub(crate) recipients: Vec<usize>,
 }
 
 impl Message {
@@ -83,6 +85,7 @@ impl Message {
             cluster: sender.cluster.clone(),
             link: sender.dashboard.clone(),
             notices: Vec::new(),
+            recipients: Vec::new(),
         }
     }
 
@@ -95,7 +98,7 @@ impl Message {
 
     pub(crate) fn is_urgent(&self) -> bool {
         let mut notices = self.notices.iter();
-        notices.any(|one| one.problem.critical && one.resolved_at.is_none())
+        notices.any(|one| one.problem.critical && one.resolved_at.is_none() && !one.is_update)
     }
 }
 
@@ -107,12 +110,36 @@ fn headline(notice: &Notice) -> String {
         (None, _) if problem.critical => "Critical",
         (None, _) => "Warning",
     };
-    let headline = match &problem.app {
-        Some(app) if !has_word(&problem.cause, app) => format!("{label}: {app}: {}", problem.cause),
-        _ => format!("{label}: {}", problem.cause),
+    let update = if notice.is_update { " (update)" } else { "" };
+    let cause = &problem.cause;
+    let headline = match (&problem.effect, &problem.app) {
+        (Some(effect), app) if notice.resolved_at.is_none() => {
+            format!("{effect}{update}: {}", as_clause(cause, app.as_deref()))
+        }
+        (_, Some(app)) if !has_word(cause, app) => format!("{label}{update}: {app}: {cause}"),
+        _ => format!("{label}{update}: {cause}"),
     };
     // The stored ledger may have been edited.
     one_line(&headline, usize::MAX)
+}
+
+/// The cause as it reads after its app: `Container main of Deployment web exits` becomes `its container main exits`.
+fn as_clause(cause: &str, app: Option<&str>) -> String {
+    const MAX_PART_WORDS: usize = 3;
+    const COMMON_WORDS: [&str; 7] = ["A", "The", "Container", "Init", "Image", "Visitors", "No"];
+
+    let (first, rest) = cause.split_once(' ').unwrap_or_default();
+    if !COMMON_WORDS.contains(&first) {
+        return cause.to_owned();
+    }
+    let clause = format!("{} {rest}", first.to_lowercase());
+    let without_owner = clause.split_once(" of ").and_then(|(part, owner)| {
+        let (_kind, owner) = owner.split_once(' ')?;
+        let predicate = owner.strip_prefix(app?)?.strip_prefix(' ')?;
+        let part = part.trim_start_matches("the ").trim_start_matches("a ");
+        (part.split(' ').count() <= MAX_PART_WORDS).then(|| format!("its {part} {predicate}"))
+    });
+    without_owner.unwrap_or(clause)
 }
 
 fn has_word(text: &str, word: &str) -> bool {
@@ -177,17 +204,16 @@ pub(crate) mod tests {
             key: "node/b/down".to_owned(),
             critical: true,
             cause: cause.to_owned(),
-            app: None,
             affects: vec!["deployment/web -n shop".to_owned()],
             affects_more: 2,
             since: 86_400,
             next: "sampan why node/b".to_owned(),
+            ..Summary::default()
         };
         Notice {
             problem,
-            resolved_at: None,
-            outcome: None,
             targets: ["phone".to_owned()].into(),
+            ..Notice::default()
         }
     }
 
@@ -224,6 +250,35 @@ pub(crate) mod tests {
             assert_eq!(message.title, title);
             assert_eq!(text.len(), 100);
             assert!(text.ends_with("...\n\nCluster: home\nDashboard: https://sampan.local/"));
+        }
+    }
+
+    #[test]
+    fn a_message_begins_with_the_app_and_what_its_users_notice() {
+        for (cause, clause) in [
+            (
+                "The login service of Ingress tv does not answer.",
+                "its login service does not answer.",
+            ),
+            (
+                "Container main of Deployment tv exits.",
+                "its container main exits.",
+            ),
+            (
+                "Container main of Pod tv-0 exits.",
+                "container main of Pod tv-0 exits.",
+            ),
+            ("Service tv has no Pods.", "Service tv has no Pods."),
+        ] {
+            let mut notice = notice(cause);
+            notice.problem.app = Some("tv".to_owned());
+            notice.problem.effect = Some("tv is down".to_owned());
+            assert_eq!(headline(&notice), format!("tv is down: {clause}"));
+            notice.is_update = true;
+            assert_eq!(headline(&notice), format!("tv is down (update): {clause}"));
+            notice.is_update = false;
+            notice.resolved_at = Some(90_000);
+            assert!(headline(&notice).starts_with("Resolved: "));
         }
     }
 

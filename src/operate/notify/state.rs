@@ -39,17 +39,18 @@ fn schema() -> Value {
     let array = |items: Value| json!({"type": "array", "items": items});
     let text = json!({"type": "string"});
     let number = json!({"type": "integer", "minimum": 0, "maximum": 1_i64 << 40});
+    let flag = json!({"type": "boolean"});
     let texts = array(text.clone());
 
     let summary = object(json!({
-        "key": text, "critical": {"type": "boolean"}, "cause": text, "app": text, "affects": texts, "affectsMore": number,
-        "since": {"type": "integer"}, "next": text,
+        "key": text, "critical": flag, "cause": text, "app": text, "affects": texts, "affectsMore": number,
+        "since": {"type": "integer"}, "next": text, "effect": text, "isSymptom": flag,
     }));
     let tracked = json!({"firstSeen": number, "absentSince": number, "relapses": number, "announced": summary, "targets": texts});
     object(json!({"status": object(json!({
         "problems": map(object(tracked)),
         "resolved": map(object(json!({"at": number, "relapses": number}))),
-        "outbox": array(object(json!({"problem": summary, "resolvedAt": number, "outcome": text, "targets": texts}))),
+        "outbox": array(object(json!({"problem": summary, "resolvedAt": number, "outcome": text, "isUpdate": flag, "targets": texts}))),
         "lastAnnouncedAt": number,
         "failures": map(text.clone()),
         "lastingFailures": map(text),
@@ -164,10 +165,10 @@ mod tests {
 
     #[test]
     fn the_optional_fields_are_kept_too() {
-        let summary = json!({"key": "k", "critical": true, "cause": "c", "app": "web", "affects": [], "affectsMore": 0, "since": 2, "next": "n"});
+        let summary = json!({"key": "k", "critical": true, "cause": "c", "app": "web", "effect": "web is down", "isSymptom": true, "affects": [], "affectsMore": 0, "since": 2, "next": "n"});
         let object = json!({"status": {
             "problems": {}, "resolved": {}, "lastAnnouncedAt": 7, "failures": {},
-            "outbox": [{"problem": summary, "resolvedAt": 6, "outcome": "removed", "targets": ["mail"]}],
+            "outbox": [{"problem": summary, "resolvedAt": 6, "outcome": "removed", "isUpdate": true, "targets": ["mail"]}],
             "lastingFailures": {"mail": "partial", "ntfy": "total"},
         }});
         let ledger = decode(object.to_string().as_bytes()).unwrap();

@@ -72,9 +72,9 @@ fn an_ordinary_cluster_is_quiet_and_its_faults_reach_the_phone_with_their_causes
         lan.on_client(&format!("curl -s -m 5 --noproxy '*' -o /dev/null -w '%{{http_code}}' -H 'Host: {host}' http://10.98.0.1/"))
     };
     let causes = [
-        "Container main of Deployment wiki",
+        "wiki is down: its container main",
         "asks for the variable WIKI_KEY",
-        "Service shop sends port 80 to targetPort 80",
+        "shop is down: Service shop sends port 80 to targetPort 80",
     ];
     let texts = eventually("both faults are announced", || {
         let statuses = [visit("shop.test")?, visit("game.test")?];

@@ -194,26 +194,22 @@ fn connect(url: &Url, route: &Route, timeout: Duration) -> Result<SmtpConnection
     Ok(connection)
 }
 
-/// Sends to the recipients that the server accepts, and then reports the first that it has refused.
+/// Sends to the recipients that the server accepts, each with its position. It then reports the first that the server
+/// has refused for good, or else for now.
 fn submit(
     connection: &mut SmtpConnection,
     from: Address,
-    to: &[Address],
+    to: &[(usize, Address)],
     mail: &str,
 ) -> Result<(), SendError> {
     connection.command(Mail::new(Some(from), Vec::new()))?;
     let mut refusals = Vec::new();
-    for (index, address) in to.iter().enumerate() {
+    for (position, address) in to {
         let reply = connection.command(Rcpt::new(address.clone(), Vec::new()));
         match reply.map_err(SendError::from) {
             Ok(_) => {}
             Err(SendError::Smtp { code, text }) if refusals.len() + 1 < to.len() => {
-                let position = index + 1;
-                refusals.push(SendError::Recipient {
-                    position,
-                    code,
-                    text,
-                });
+                refusals.push((*position, code, text));
             }
             Err(error) => return Err(error),
         }
@@ -221,12 +217,26 @@ fn submit(
 
     connection.command(Data)?;
     connection.message(mail.as_bytes())?;
-    refusals.into_iter().next().map_or(Ok(()), Err)
+    let temporary = refusals.iter().filter(|(_, code, _)| *code < 500);
+    let deferred = temporary.map(|(position, ..)| *position).collect();
+    match refusals.into_iter().min_by_key(|(_, code, _)| *code < 500) {
+        Some((position, code, text)) => Err(SendError::Recipient {
+            position,
+            code,
+            text,
+            deferred,
+        }),
+        None => Ok(()),
+    }
 }
 
 pub(crate) async fn send(url: &Url, route: Route, message: &Message) -> Result<(), SendError> {
     let (from, to) = addresses(url).map_err(SendError::unreachable)?;
     let mail = render(&from, &to, message);
+    let mut to = Vec::from_iter((1..).zip(to));
+    to.retain(|(position, _)| {
+        message.recipients.is_empty() || message.recipients.contains(position)
+    });
     let url = url.clone();
     let sending = task::spawn_blocking(move || {
         let mut connection = connect(&url, &route, STEP_TIMEOUT)?;

@@ -12,6 +12,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
@@ -449,4 +450,54 @@ async fn a_failed_connection_names_no_part_of_the_url() {
             "{error}"
         );
     }
+}
+
+/// A mail server on loopback that defers `grey@` twice. Returns its address, and the recipients that have got a mail.
+async fn greylisting_server() -> (String, Arc<Mutex<Vec<String>>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let received = Arc::<Mutex<Vec<String>>>::default();
+    let recorded = Arc::clone(&received);
+    tokio::spawn(async move {
+        for attempt in 0..9 {
+            let (reader, mut writer) = listener.accept().await.unwrap().0.into_split();
+            writer.write_all(b"220 mail.test\r\n").await.unwrap();
+            let mut lines = BufReader::new(reader).lines();
+            let mut accepted = Vec::new();
+            while let Ok(Some(line)) = lines.next_line().await {
+                let reply = match line.strip_prefix("RCPT TO:") {
+                    Some("<grey@a.test>") if attempt < 2 => "451 later",
+                    Some(recipient) => {
+                        accepted.push(recipient.to_owned());
+                        "250 ok"
+                    }
+                    None if line == "DATA" => {
+                        writer.write_all(b"354 go on\r\n").await.unwrap();
+                        while lines.next_line().await.unwrap().unwrap() != "." {}
+                        recorded.lock().unwrap().append(&mut accepted);
+                        "250 ok"
+                    }
+                    None => "250 ok",
+                };
+                let _closed = writer.write_all(format!("{reply}\r\n").as_bytes()).await;
+            }
+        }
+    });
+    (address, received)
+}
+
+#[tokio::test]
+async fn a_recipient_that_is_deferred_gets_the_mail_later_and_the_others_once() {
+    let (address, received) = greylisting_server().await;
+    let url = format!("smtp://{address}?to=grey@a.test,me@a.test&tls=none");
+    let targets = target("mail", &url);
+    let mut leader = Leader::new(["down"]);
+    leader.send_at(&targets, [0, 10, 60]).await;
+    assert_eq!(*received.lock().unwrap(), ["<me@a.test>"]);
+    assert!(leader.ledger.failures["phone"].contains("451"));
+    assert!(leader.ledger.lasting_failures.is_empty());
+
+    leader.send_at(&targets, [300, 3000]).await;
+    assert_eq!(*received.lock().unwrap(), ["<me@a.test>", "<grey@a.test>"]);
+    assert_eq!(leader.ledger, Ledger::default());
 }

@@ -134,6 +134,22 @@ fn nothing_is_written_while_only_the_wording_changes() {
 }
 
 #[test]
+fn a_cause_that_is_found_late_is_sent_once() {
+    let mut symptom = problem("a");
+    symptom.is_symptom = true;
+    let symptom = complete(vec![symptom]);
+    let mut run = Run::new();
+    run.see_list(&symptom, 200).see(&["a"], 100);
+    run.see_list(&symptom, 100).see(&["a"], 100);
+    assert_eq!(run.messages, ["60 +a", "200 +a"]);
+
+    let mut early = Run::new();
+    early.see_list(&symptom, 30).see(&["a"], 100);
+    early.see_list(&symptom, 100).see(&["a"], 100);
+    assert_eq!(early.messages, ["60 +a"]);
+}
+
+#[test]
 fn an_incomplete_list_ends_no_problem() {
     let mut run = Run::new();
     run.see(&["a"], 100).see_list(&ProblemList::default(), 500);
@@ -292,6 +308,33 @@ fn a_problem_that_leaves_the_list_is_resolved_only_if_its_app_works() {
 }
 
 #[test]
+fn the_effect_names_the_apps_that_are_down() {
+    use AppState::{Degraded, Down, Up};
+    let names = ["web", "db", "wiki", "shop"];
+    for (key, states, expected) in [
+        ("a", &[Down][..], Some("web is down")),
+        ("a", &[Degraded], Some("web is degraded")),
+        ("a", &[Up, Down], Some("db is down")),
+        ("a", &[Down, Down], Some("web and db are down")),
+        (
+            "node/b/down",
+            &[Down; 4],
+            Some("web, db and 2 more are down"),
+        ),
+        ("node/b/down", &[Up], None),
+    ] {
+        let apps = Vec::from_iter(
+            names
+                .iter()
+                .zip(states)
+                .map(|(name, state)| app(name, *state)),
+        );
+        let problem = affecting(key, &names[..states.len()]);
+        assert_eq!(effect(&problem, &apps).as_deref(), expected);
+    }
+}
+
+#[test]
 fn the_next_command_names_no_pod_of_a_deployment() {
     for (next, expected) in [
         (
@@ -309,7 +352,7 @@ fn the_next_command_names_no_pod_of_a_deployment() {
     ] {
         let mut problem = affecting("a", &["web"]);
         problem.next = next.to_owned();
-        let summary = Summary::of(&problem, 0);
+        let summary = Summary::of(&problem, &[], 0);
         assert_eq!(summary.next, expected);
         assert_eq!(summary.app.as_deref(), Some("web"));
     }

@@ -198,6 +198,9 @@ pub fn main(mut arguments: Vec<OsString>) -> ExitCode {
     if called_as == sampan_volumes_backup::freezer::WATCHDOG_NAME {
         return sampan_volumes_backup::freezer::watchdog(&arguments[1..]);
     }
+    if called_as == sampan_kubelet::docker::charged_copy::PROGRAM_NAME {
+        return sampan_kubelet::docker::charged_copy::main(&arguments[1..]);
+    }
     if let Some(tool) = tools::named(called_as) {
         return exit_code(tool.run_as_link(&arguments[1..]));
     }

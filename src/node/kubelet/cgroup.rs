@@ -165,6 +165,13 @@ impl Cgroups {
             .child(&self.class_path(class), &format!("pod{uid}"))
     }
 
+    /// The directory of a pod's memory cgroup; `None` if the kernel does not account for memory.
+    pub fn pod_memory_directory(&self, class: &str, uid: &str) -> Option<PathBuf> {
+        let path = self.pod_path(class, uid);
+        let directory = self.hierarchy.directory("memory", &path);
+        directory.filter(|_| self.hierarchy.has_controller("memory"))
+    }
+
     /// Creates `kubepods` and the QoS cgroups; `node` limits all pods together.
     pub fn prepare_node(&self, node: &Resources) -> Result<(), Error> {
         self.apply(&self.kubepods, &self.without_kills(node))?;

@@ -3,6 +3,7 @@
 //! The scheduler keeps a Pod with any `docker.sampan.io/` annotation off the kubelets that would ignore it.
 //! See `docs/decisions/0442-docker-annotations.md`.
 
+pub mod charged_copy;
 mod copy;
 mod fill;
 mod identity;
@@ -16,8 +17,8 @@ use std::path::PathBuf;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::env::Environment;
-use crate::pod;
 use crate::start::StartSequence;
+use crate::{pod, qos};
 use fill::FillTarget;
 use identity::{Identity, IdentityNames};
 
@@ -113,10 +114,13 @@ pub(crate) async fn prepare(
         return Ok(Identity::default());
     }
 
+    let cgroup = start.context.cgroups.as_ref().and_then(|cgroups| {
+        cgroups.pod_memory_directory(qos::class(&start.pod), pod::uid(&start.pod))
+    });
     image_root::with_mounted(start, &container.name, image_id, move |image| {
         let identity = names.resolve(image)?;
         for target in &targets {
-            target.fill(image)?;
+            target.fill(image, cgroup.as_deref())?;
         }
         Ok(identity)
     })

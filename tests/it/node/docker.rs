@@ -32,6 +32,7 @@ fn a_node_describes_images_and_runs_them_as_docker_does() {
         "{imported}"
     );
     pull_policies(&scene);
+    fill_in_memory(&scene);
     annotations(&scene);
 }
 
@@ -42,6 +43,8 @@ fn add_app(root: &Path) {
     symlink("page", root.join("www/link")).unwrap();
     symlink("/www", root.join("site")).unwrap();
     fs::create_dir(root.join("empty")).unwrap();
+    fs::create_dir(root.join("large")).unwrap();
+    fs::write(root.join("large/zeros"), vec![0; 10 << 20]).unwrap();
     for (path, owner) in [("www", 1), ("www/page", 2), ("www/link", 3), ("empty", 33)] {
         lchown(root.join(path), Some(owner), Some(owner)).unwrap();
     }
@@ -95,6 +98,34 @@ fn pull_policies(scene: &Scene<'_>) {
     assert!(cached["warning"].is_string(), "{cached}");
     assert_eq!(cached["image"], pulled["image"]);
     assert_eq!(pull(scene, &missing, "missing")["isTransient"], true);
+}
+
+/// Each volume is smaller than the limit, and all of them together are larger.
+fn fill_in_memory(scene: &Scene<'_>) {
+    let container = |name: &str| {
+        let mount = json!({"name": name, "mountPath": "/large"});
+        json!({"name": name, "image": APP, "command": ["sleep", "1000"], "volumeMounts": [mount]})
+    };
+    let volume = |name: &str| json!({"name": name, "emptyDir": {"medium": "Memory"}});
+    let apply = |name: &str, volumes: &[&str]| {
+        let annotations = json!({"docker.sampan.io/fill-volumes": volumes.join(",")});
+        let spec = json!({
+            "resources": {"limits": {"memory": "32Mi"}},
+            "terminationGracePeriodSeconds": 0,
+            "containers": Vec::from_iter(volumes.iter().copied().map(container)),
+            "volumes": Vec::from_iter(volumes.iter().copied().map(volume)),
+        });
+        let metadata = json!({"name": name, "annotations": annotations});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
+        scene.apply(&pod.to_string());
+    };
+    apply("fits", &["a"]);
+    apply("exceeds", &["a", "b", "c", "d"]);
+
+    scene.ready("pod/fits");
+    scene.answers("fits", &[("stat -c %s /large/zeros", "10485760")]);
+    scene.event("exceeds", "Failed", "count against the Pod's memory");
+    scene.kubectl("delete pod fits exceeds");
 }
 
 fn annotations(scene: &Scene<'_>) {

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 
 use super::copy::{copy_attributes, copy_tree, create_directory, open_below};
 use super::image_root::ImageRoot;
-use super::{Error, FILL_VOLUMES, entries, fd_path};
+use super::{Error, FILL_VOLUMES, charged_copy, entries, fd_path};
 use crate::env::Environment;
 use crate::volumes::{self, MountedVolume, MountedVolumes, subpath};
 use crate::{mounts, pod};
@@ -88,17 +88,22 @@ impl FillTarget {
             .is_ok_and(|listing| listing.is_settled())
     }
 
-    /// Blocking.
-    pub(super) fn fill(&self, image: &ImageRoot) -> Result<(), Error> {
+    /// Blocking. What a volume in memory gets is charged to `pod_cgroup`, the directory of a memory cgroup.
+    pub(super) fn fill(&self, image: &ImageRoot, pod_cgroup: Option<&Path>) -> Result<(), Error> {
         let target = File::from(subpath::open(&self.volume.path, &self.sub_path)?);
-        self.fill_directory(image, &target)
+        self.fill_directory(image, &target, pod_cgroup)
             .map_err(|error| Error::Fill {
                 volume: self.name.clone(),
                 error,
             })
     }
 
-    fn fill_directory(&self, image: &ImageRoot, target: &File) -> io::Result<()> {
+    fn fill_directory(
+        &self,
+        image: &ImageRoot,
+        target: &File,
+        pod_cgroup: Option<&Path>,
+    ) -> io::Result<()> {
         if !target.metadata()?.is_dir() || Listing::of(target)?.is_settled() {
             return Ok(());
         }
@@ -114,7 +119,7 @@ impl FillTarget {
             && !Listing::of(&target)?.is_used
             && has_something_for(&source, &target)?
         {
-            let staged = stage(&source, &target);
+            let staged = stage(&source, &target, pod_cgroup);
             let finished = settle(&target);
             return staged.and(finished);
         }
@@ -203,7 +208,7 @@ fn partial_name() -> String {
 }
 
 /// Makes a complete copy, unless data arrives meanwhile.
-fn stage(source: &File, target: &File) -> io::Result<()> {
+fn stage(source: &File, target: &File, pod_cgroup: Option<&Path>) -> io::Result<()> {
     let name = partial_name();
     let content = create_directory(&create_directory(target, &name)?, CONTENT)?;
     if has_entries(source)? {
@@ -213,7 +218,12 @@ fn stage(source: &File, target: &File) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
-    copy_tree(source, &content)?;
+    match pod_cgroup {
+        Some(cgroup) if charged_copy::is_in_memory(target)? => {
+            charged_copy::copy(source, &content, cgroup)?;
+        }
+        _ => copy_tree(source, &content)?,
+    }
     rustix::fs::syncfs(target)?;
 
     if !Listing::of(target)?.is_used {

@@ -96,7 +96,7 @@ impl Scratch {
         targets.retain(FillTarget::may_need_filling);
         targets
             .iter()
-            .try_for_each(|target| target.fill(&self.image()))
+            .try_for_each(|target| target.fill(&self.image(), None))
     }
 }
 

@@ -660,6 +660,7 @@ impl Front {
             relay: Arc::clone(given.relay),
             aggregation: Some(self.aggregation),
             rotation: Some(self.rotation),
+            ingress_view: sampan_ingress::node_view::reducer,
             routes,
             authorities_pem: keys.server_ca.subscribe(),
             public_address: public,

@@ -197,6 +197,7 @@ fn a_site_serves_itself_and_is_not_confused_with_another() {
         wait_for_readiness(server, app, "False");
     }
     keys_stay_at_home(server, &first);
+    credentials_stay_at_home(server, &first);
 
     // A neighbour that has really failed does not count.
     run(second
@@ -347,6 +348,23 @@ fn is_served_by(node: &Node, server: &Sampan, app: &str, pod: &Value) {
         node.machine.address
     );
     eventually(&format!("the Ingress {app} answers"), || node.fetch(&route));
+}
+
+fn credentials_stay_at_home(server: &Sampan, shed: &Node) {
+    server.apply(
+        "{apiVersion: helm.cattle.io/v1, kind: HelmChartConfig, metadata: {name: traefik, namespace: kube-system}, spec: {
+          valuesContent: '{env: [{name: TOKEN, value: hunter2}], ports: {web: {forwardedHeaders: {trustedIPs: [192.0.2.9]}}}}'}}",
+    );
+    let sent = run(&mut server.kubectl(
+        "--as=sampan:agent:ingress -n kube-system get helmchartconfigs --field-selector=metadata.name=traefik -o json",
+    ));
+    let cache = shed.sampan.data_dir.join("agent/offline-cache");
+    let is_reduced = |text: &str| text.contains("192.0.2.9") && !text.contains("hunter2");
+    assert!(is_reduced(&sent), "{sent}");
+    eventually("the node holds the settings that it uses", || {
+        let stored = shed.shell(&format!("cat {}/helmchartconfigs_*/*", cache.display()))?;
+        holds(is_reduced(&stored), &stored)
+    });
 }
 
 fn keys_stay_at_home(server: &Sampan, shed: &Node) {

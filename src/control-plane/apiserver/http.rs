@@ -89,6 +89,8 @@ pub struct FrontConfig {
     pub aggregation: Option<Arc<Aggregation>>,
     /// Encryption key rotation.
     pub rotation: Option<Arc<Rotation>>,
+    /// What the nodes' ingress gets of its settings.
+    pub ingress_view: redact::IngressView,
     /// Further fixed routes, served behind authentication and authorization.
     pub routes: axum::Router,
     /// The CA that signs serving certificates, which joining nodes may read without credentials.

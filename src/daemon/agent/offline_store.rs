@@ -15,6 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sampan_api::text::member;
 use sampan_client::{EventKind, WatchEvent, site};
 use sampan_cri::import::oci;
+use sampan_ingress::node_view::{self, Reducer};
 use sampan_util::{Shutdown, disk, task};
 use serde::de::IgnoredAny;
 use tokio::sync::Notify;
@@ -56,6 +57,22 @@ fn is_of_own_node(query: &str) -> bool {
     query.starts_with("nodes__") && !query.starts_with("nodes___")
 }
 
+/// For a query of the ingress's settings. Those of a server of an earlier release come with their credentials.
+fn reducer(query: &str) -> Option<Reducer> {
+    match query.split('_').next()? {
+        "settings" => node_view::reducer("configmaps"),
+        // Pods mount these.
+        "configmaps" => None,
+        resource => node_view::reducer(resource),
+    }
+}
+
+/// What is stored of an object of this query.
+fn stored_part(query: &str, object: &Bytes) -> Bytes {
+    let reduced = reducer(query).and_then(|reduce| serde_json::from_slice(object).map(reduce).ok());
+    reduced.map_or_else(|| object.clone(), |reduced| reduced.to_string().into())
+}
+
 fn namespace_and_name(object: &[u8]) -> [String; 2] {
     let field = |name| {
         let text = member(member(object, "metadata")?, name)?;
@@ -76,6 +93,16 @@ struct Changes {
     is_whole: bool,
     /// `None` deletes.
     files: BTreeMap<String, Option<Bytes>>,
+}
+
+impl Changes {
+    fn whole(query: &str, objects: &[Bytes]) -> Self {
+        let file = |object: &Bytes| (file_name(object), Some(stored_part(query, object)));
+        Self {
+            is_whole: true,
+            files: objects.iter().map(file).collect(),
+        }
+    }
 }
 
 pub(super) struct OfflineStore {
@@ -150,22 +177,17 @@ impl OfflineStore {
     }
 
     pub(super) fn replace(&self, query: &Query, objects: &[Bytes]) {
-        let files = objects
-            .iter()
-            .map(|object| (file_name(object), Some(object.clone())))
-            .collect();
-        self.pending().insert(
-            query.clone(),
-            Changes {
-                is_whole: true,
-                files,
-            },
-        );
+        let changes = Changes::whole(&query.0, objects);
+        self.pending().insert(query.clone(), changes);
         self.changed.notify_one();
     }
 
     fn put(&self, query: &Query, object: &Bytes) {
-        self.change(query, file_name(object), Some(object.clone()));
+        self.change(
+            query,
+            file_name(object),
+            Some(stored_part(&query.0, object)),
+        );
     }
 
     fn delete(&self, query: &Query, object: &Bytes) {
@@ -210,13 +232,36 @@ impl OfflineStore {
 
     /// Writes changes until shutdown, and once more then.
     pub(super) async fn run(self: Arc<Self>, shutdown: Shutdown) {
-        while !shutdown.is_triggered() {
+        let store = Arc::clone(&self);
+        let _reduced = task::spawn_blocking(move || store.reduce_stored_settings()).await;
+
+        let mut is_last = false;
+        while !is_last {
             tokio::select! {
                 () = async { self.changed.notified().await; tokio::time::sleep(FLUSH_DELAY).await } => {}
                 () = shutdown.wait() => {}
             }
+            is_last = shutdown.is_triggered();
             let store = Arc::clone(&self);
             let _flushed = task::spawn_blocking(move || store.flush()).await;
+        }
+    }
+
+    /// Rewrites the settings that an earlier release stored whole. No server is needed, and the ingress may be disabled.
+    fn reduce_stored_settings(&self) {
+        let queries = entries(&self.root).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot list the offline cache");
+            Vec::new()
+        });
+        for query in queries.iter().filter(|query| reducer(query).is_some()) {
+            let directory = self.root.join(query);
+            let rewritten = objects(&directory).and_then(|stored| match stored {
+                Some(stored) => write_files(&directory, &Changes::whole(query, &stored)),
+                None => Ok(()),
+            });
+            if let Err(error) = rewritten {
+                tracing::warn!(%query, %error, "failed to remove unused settings from the offline cache");
+            }
         }
     }
 
@@ -440,6 +485,48 @@ mod tests {
         drop(watch);
         store.flush();
         assert_eq!(store.read(&secret).await, None);
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[tokio::test]
+    async fn credentials_in_the_settings_of_the_ingress_leave_the_disk() {
+        let root = std::env::temp_dir().join(format!("sampan-offline-{}", rand::random::<u64>()));
+        let values =
+            "{env: [{name: TOKEN, value: hunter2}], ports: {web: {redirectTo: websecure}}}";
+        let chart = json!({"metadata": {"name": "traefik"}, "spec": {"valuesContent": values}});
+        let data = json!({"dnsToken": "hunter2", "trustedProxies": "10.0.0.1"});
+        let map = json!({"metadata": {"name": "sampan-ingress"}, "data": data});
+        for (resource, object, used, is_whole) in [
+            ("helmchartconfigs", &chart, "redirectTo", false),
+            ("settings", &map, "10.0.0.1", false),
+            ("configmaps", &map, "10.0.0.1", true),
+        ] {
+            let query = Query::new(resource, "kube-system", "", "");
+            let object = Bytes::from(object.to_string());
+            let file = root.join(&query.0).join(file_name(&object));
+            let check = || {
+                let text = String::from_utf8(disk::read(&file).unwrap().unwrap()).unwrap();
+                assert_eq!(text.contains("hunter2"), is_whole, "{text}");
+                assert!(text.contains(used), "{text}");
+            };
+
+            // As version 0.4.0 left it.
+            fs::create_dir_all(root.join(&query.0)).unwrap();
+            fs::write(&file, &object).unwrap();
+            let store = OfflineStore::new(root.clone());
+            let stop = Shutdown::new();
+            stop.trigger();
+            Arc::clone(&store).run(stop).await;
+            check();
+
+            // As a server of that version sends it.
+            store.replace(&query, std::slice::from_ref(&object));
+            store.flush();
+            check();
+            store.put(&query, &object);
+            store.flush();
+            check();
+        }
         fs::remove_dir_all(root).unwrap();
     }
 

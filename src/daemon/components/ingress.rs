@@ -36,6 +36,7 @@ const KGATEWAY: &str = "list,watch gateway.kgateway.dev trafficpolicies";
 const AGENTGATEWAY: &str = "list,watch agentgateway.dev agentgatewaypolicies";
 const NGINX: &str = "list,watch gateway.nginx.org snippetspolicies,clientsettingspolicies";
 const NAMESPACES: &str = "list,watch - namespaces";
+// Of these two, a node gets only what `sampan_ingress::node_view` leaves.
 const SETTINGS: &str = "list,watch - configmaps sampan-ingress,sampan-certificates";
 const CHART: &str = "list,watch helm.cattle.io helmchartconfigs traefik";
 

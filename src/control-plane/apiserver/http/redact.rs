@@ -1,4 +1,4 @@
-//! Reduces Pods and Secrets to what a node's components need of them. RBAC can limit neither fields nor types.
+//! Reduces Pods, Secrets and the settings of the ingress to what a node's components need of them. RBAC can limit neither fields nor types.
 
 use sampan_api::meta::text;
 use sampan_api::{ResourceDef, UserInfo};
@@ -10,10 +10,22 @@ use crate::request::Reply;
 
 const INGRESS_USER: &str = "sampan:agent:ingress";
 
-pub(super) fn reply(user: &UserInfo, def: &ResourceDef, reply: Reply) -> Reply {
+/// Returns the function that reduces the objects of the resource with this plural, unless the ingress gets them whole.
+pub type IngressView = fn(&str) -> Option<fn(Value) -> Value>;
+
+pub(super) fn reply(
+    user: &UserInfo,
+    def: &ResourceDef,
+    ingress_view: IngressView,
+    reply: Reply,
+) -> Reply {
     let reduce: fn(Value) -> Value = match (def.group(), &*def.plural) {
         ("", "pods") if is_component_user(&user.username) => peer,
         ("", "secrets") if user.username == INGRESS_USER => secret,
+        (_, plural) if user.username == INGRESS_USER => match ingress_view(plural) {
+            Some(reduce) => reduce,
+            None => return reply,
+        },
         _ => return reply,
     };
     reply.map_objects(move |object| {

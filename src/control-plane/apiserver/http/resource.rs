@@ -221,7 +221,7 @@ async fn call(
         .await;
     let response = match reply {
         Ok(reply) => {
-            let reply = redact::reply(&context.user, &place.def, reply);
+            let reply = redact::reply(&context.user, &place.def, front.config.ingress_view, reply);
             let noted = noted_answer(front, &context.record, &reply, &form, place);
             if let Some(answer) = noted {
                 audited::record_response(&context.record, answer).await;

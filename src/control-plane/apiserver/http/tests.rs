@@ -120,6 +120,7 @@ impl Fixture {
             relay: Arc::new(Relay::new(relay).unwrap()),
             aggregation: None,
             rotation: None,
+            ingress_view: |_| None,
             routes: axum::Router::new(),
             authorities_pem: tokio::sync::watch::channel(authority.certificate_pem().to_owned()).1,
             public_address: "127.0.0.1:1".to_owned(),

@@ -25,8 +25,10 @@ use sampan_pki::Identity;
 use serde::Deserialize;
 
 use self::failover::Servers;
+pub use self::gzip::compress;
 pub use self::shared_connection::COMPONENT_HEADER;
 use self::shared_connection::{IMPERSONATE_USER, SharedConnection};
+use crate::traffic::Cause;
 use crate::transport::{Error, List, Request, Transport, WatchStream};
 
 /// Timeout of a request other than a watch.
@@ -228,7 +230,7 @@ impl HttpsTransport {
         let session = open_session(&self.0.trust, &self.0.dialer, credentials, false)?;
         let (response, _) = self.open_in(&session, &call, None).await?;
         match response.status() {
-            StatusCode::OK => Ok(response.into_body().map_err(Into::into).boxed_unsync()),
+            StatusCode::OK => Ok(gzip::counted(response)),
             status => Err(Error::Api(status_of(status, &collect(response).await?))),
         }
     }
@@ -313,7 +315,11 @@ impl HttpsTransport {
                 Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                     unavailable = Some((response, url))
                 }
-                Ok(response) => {
+                Ok(mut response) => {
+                    let cause = Cause::of(&call.path);
+                    cause.count(call.path.len());
+                    cause.count(call.body.len());
+                    response.extensions_mut().insert(cause);
                     self.0
                         .servers
                         .send_if_modified(|known| known.answered(&url));

@@ -4,7 +4,7 @@
 //! shared caches ([`cache`] stores them, [`reflector`] feeds them), [`queue`] the work queue, [`recorder`] the event
 //! recorder. [`claims`] resolves a pod's ResourceClaims. [`reconciler`] is the loop of a small controller, and
 //! [`nodes`] has the Node helpers of such controllers. On an agent, [`node_transport`] and [`shared_watches`] keep the
-//! traffic low.
+//! traffic low, and [`traffic`] counts it.
 
 mod cache;
 pub mod claims;
@@ -26,6 +26,7 @@ pub mod shared_watches;
 pub mod site;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod traffic;
 pub mod transport;
 
 pub use client::{Client, DeleteOptions, ListParams, Patch, Preconditions, Propagation, Resource};

@@ -27,6 +27,8 @@ const CACHE_SIZE: usize = 1024;
 /// The API server deletes an Event this long after its last repeat.
 const EVENT_TTL: Duration = Duration::from_secs(3600);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(120);
+/// Between the writes of an event that [`Recorder::sparing`] names. Within [`EVENT_TTL`], so that the Event stays.
+const SPARED_INTERVAL: Duration = Duration::from_secs(1800);
 
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
@@ -56,6 +58,16 @@ struct PendingEvent {
 impl Recorder {
     /// `component` is the reporter (`deployment-controller`), `host` the node it runs on or empty.
     pub fn new(client: Client, component: &str, host: &str) -> Self {
+        Self::sparing(client, component, host, &[])
+    }
+
+    /// Like [`Self::new`], but the repeats of events with these `reasons` are counted here, and written only rarely.
+    pub fn sparing(
+        client: Client,
+        component: &str,
+        host: &str,
+        reasons: &'static [&'static str],
+    ) -> Self {
         let (queue, notes) = mpsc::channel(MAX_QUEUED);
         let writer = Writer {
             client,
@@ -64,6 +76,7 @@ impl Recorder {
                 host: (!host.is_empty()).then(|| host.to_owned()),
             },
             correlator: Correlator::default(),
+            spared_reasons: reasons,
         };
         task::spawn("event-recorder", writer.run(notes));
         Self {
@@ -263,6 +276,7 @@ struct Writer {
     client: Client,
     source: EventSource,
     correlator: Correlator,
+    spared_reasons: &'static [&'static str],
 }
 
 impl Writer {
@@ -316,6 +330,12 @@ impl Writer {
         note: &PendingEvent,
     ) -> Option<RecordedEvent> {
         written.count += 1;
+        let age = note.at.duration_since(written.last);
+        if self.spared_reasons.contains(&note.reason.as_str())
+            && age.is_ok_and(|age| age < SPARED_INTERVAL)
+        {
+            return Some(written);
+        }
         written.last = note.at;
         let patch = Patch::Merge(json!({
             "count": written.count,
@@ -397,6 +417,22 @@ mod tests {
         }
         let (_, combined) = correlator.admit(note("z", 3)).unwrap();
         assert_eq!(combined.message, "(combined from similar events): z");
+    }
+
+    #[tokio::test]
+    async fn the_repeats_of_a_spared_reason_are_counted_and_written_later() {
+        let server = crate::testing::FakeServer::new();
+        let mut writer = Writer {
+            client: server.client(),
+            source: EventSource::default(),
+            correlator: Correlator::default(),
+            spared_reasons: &["BackOff"],
+        };
+        for (seconds, expected) in [(0, 1), (12, 1), (1799, 1), (1800, 4), (1812, 4)] {
+            let (key, note) = writer.correlator.admit(note("a", seconds)).unwrap();
+            writer.write(key, note).await;
+            assert_eq!(server.all::<Event>()[0].count, Some(expected));
+        }
     }
 
     #[test]

@@ -27,6 +27,9 @@ pub fn location(node: &Node) -> Location<'_> {
     }
 }
 
+/// On a metered Node: the nodes whose Pods did not answer its last probe, with commas between.
+pub const UNREACHABLE_ANNOTATION: &str = "sampan.io/unreachable-nodes";
+
 /// Whether the node's link is `wan` or `metered`.
 pub fn is_remote(node: &Node) -> bool {
     location(node).link.is_remote()

@@ -1,23 +1,45 @@
-//! Decompresses responses as they arrive.
+//! Compresses responses, and decompresses them as they arrive.
 
 use std::io::{self, Write as _};
 
 use bytes::Bytes;
-use flate2::write::MultiGzDecoder;
+use flate2::Compression;
+use flate2::write::{GzEncoder, MultiGzDecoder};
 use futures_util::StreamExt as _;
 use http::{Response, header};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use sampan_net::{Body, BoxError, stream_body};
 
+use crate::traffic::Cause;
+
+/// One gzip member.
+pub fn compress(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(bytes)?;
+    encoder.finish()
+}
+
+/// The response's body as it arrives, counted for the cause of its request.
+pub(super) fn counted(response: Response<Incoming>) -> Body {
+    let cause = response.extensions().get::<Cause>().copied();
+    let body = response.into_body().map_frame(move |frame| {
+        if let (Some(cause), Some(data)) = (cause, frame.data_ref()) {
+            cause.count(data.len());
+        }
+        frame
+    });
+    body.map_err(Into::into).boxed_unsync()
+}
+
 /// The response's body without its content encoding. Each chunk of a watch is a gzip member of its own.
 pub(super) fn decoded(response: Response<Incoming>) -> Body {
     let encoding = response.headers().get(header::CONTENT_ENCODING);
     if encoding.is_none_or(|encoding| encoding != "gzip") {
-        return response.into_body().map_err(Into::into).boxed_unsync();
+        return counted(response);
     }
     let mut decoder = MultiGzDecoder::new(Vec::new());
-    let chunks = response.into_body().into_data_stream();
+    let chunks = counted(response).into_data_stream();
     stream_body(chunks.map(move |chunk| Ok::<_, BoxError>(decode(&mut decoder, &chunk?)?)))
 }
 
@@ -30,9 +52,6 @@ fn decode(decoder: &mut MultiGzDecoder<Vec<u8>>, chunk: &[u8]) -> io::Result<Byt
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use flate2::Compression;
-    use flate2::write::GzEncoder;
-
     use super::*;
 
     #[test]
@@ -43,9 +62,7 @@ mod tests {
             ("event\n".repeat(50_000), 100),
             ("b\n".to_owned(), 999),
         ] {
-            let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-            encoder.write_all(text.as_bytes()).unwrap();
-            let member = encoder.finish().unwrap();
+            let member = compress(text.as_bytes()).unwrap();
             let pieces = member
                 .chunks(piece)
                 .map(|chunk| decode(&mut decoder, chunk).unwrap());

@@ -17,6 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::pki_types::ServerName;
 use sampan_api::link::Link;
+use sampan_client::traffic::TunnelStream;
 use sampan_net::liveness::{Heartbeat, SilenceMonitor};
 use sampan_net::path::ServerDialer;
 use sampan_net::{Body, BoxError, BoxedIo, ClientTls, Dialer as _, TcpDialer, Trust, empty, relay};
@@ -353,7 +354,7 @@ async fn join(
     };
     let dial = TcpDialer.dial(&address.ip().to_string(), address.port());
     let local = match dial.await {
-        Ok(local) => local,
+        Ok(local) => TunnelStream(local),
         Err(error) => {
             tracing::debug!(%target, %error, "failed to connect to a tunnel target");
             return StatusCode::BAD_GATEWAY;

@@ -11,6 +11,7 @@ mod audit;
 pub mod cache;
 pub mod call;
 pub mod codec;
+mod endpoint_batch;
 pub mod expiry;
 pub mod filter;
 mod generate;

@@ -6,22 +6,25 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::Request;
+use http::{Request, Response};
 use http_body_util::{BodyExt as _, Limited};
 use parking_lot::{Mutex, MutexGuard};
 use sampan_api::{ResourceDef, Status};
 use sampan_net::client::ClientError;
-use sampan_net::{ClientConfig, ClientTls, HttpClient, Trust};
+use sampan_net::{Body, ClientConfig, ClientTls, HttpClient, Trust};
 use sampan_pki::Identity;
 use sampan_util::lru::Lru;
 use serde_json::Value;
+use tokio::time::Instant;
 
+use self::metered::{KubeletResponse, ResponseCache};
 use crate::auth::ObjectSource;
 use crate::egress::Egress;
 
 pub(crate) mod forward;
 pub mod links;
 pub(crate) mod location;
+mod metered;
 pub(crate) mod upgrade;
 
 /// The largest response of a kubelet that is read into memory.
@@ -48,6 +51,7 @@ pub struct Relay {
     pub(crate) own_node: Option<String>,
     egress: Arc<dyn Egress>,
     clients: Mutex<Clients>,
+    metered: ResponseCache,
 }
 
 /// The type of backend that an HTTP client connects to.
@@ -95,6 +99,7 @@ impl Relay {
         let clients = Clients::new(&config.kubelet_client, &config.kubelet_authorities)?;
         Ok(Self {
             clients: Mutex::new(clients),
+            metered: ResponseCache::new(),
             own_node: config.own_node,
             objects: config.objects,
             egress: config.egress,
@@ -158,6 +163,53 @@ impl Relay {
         Ok(format!("https://{}", location::join_host_port(&host, port)))
     }
 
+    /// `Null` if there is no such object.
+    fn parsed(&self, resource: &str, namespace: &str, name: &str) -> Value {
+        let object = self.objects.object("", resource, namespace, name);
+        let parsed = object.and_then(|object| serde_json::from_slice(&object).ok());
+        parsed.unwrap_or_default()
+    }
+
+    /// `None` unless the node is metered and ready.
+    fn metered_state(&self, node: &str) -> Option<Value> {
+        let object = self.objects.object("", "nodes", "", node)?;
+        // Most nodes are not, and the metrics API asks for each.
+        let metadata = sampan_api::text::member(&object, "metadata")?;
+        let labels = sampan_api::text::member(metadata, "labels")?;
+        sampan_api::text::member(labels, sampan_api::link::LABEL)?;
+        metered::node_state(&serde_json::from_slice(&object).ok()?)
+    }
+
+    /// Until when metrics that are read now are reused; `None` unless the node is metered and ready.
+    pub(crate) fn metered_period_end(&self, node: &str) -> Option<Instant> {
+        self.metered_state(node)?;
+        Some(self.metered.period_end())
+    }
+
+    /// The response of a metered node's kubelet to a GET that pollers repeat, from the cache if possible. `None` for other
+    /// nodes and paths. The caller must have authorized the request.
+    pub(crate) async fn cached_get(
+        &self,
+        node: &str,
+        path: &str,
+    ) -> Option<Result<Response<Body>, Status>> {
+        let get_pod = |namespace: &str, name: &str| self.parsed("pods", namespace, name);
+        let version = metered::version(path, self.metered_state(node)?, get_pod)?;
+        let response = self.metered_get(node, path, Some(version)).await;
+        Some(response.map(Response::from))
+    }
+
+    async fn metered_get(
+        &self,
+        node: &str,
+        path: &str,
+        version: Option<Value>,
+    ) -> Result<KubeletResponse, Status> {
+        let url = upgrade::url(&format!("{}{path}", self.kubelet_url(node)?))?;
+        let fetch = metered::fetch(self.client(node, Backend::Kubelet)?, url.clone());
+        self.metered.get(node, url, version, fetch).await
+    }
+
     /// Sends a request to a node's kubelet. A response other than a success is returned too.
     pub async fn kubelet_request(
         &self,
@@ -165,7 +217,12 @@ impl Relay {
         method: http::Method,
         path: &str,
         body: Bytes,
-    ) -> Result<http::Response<sampan_net::Body>, Status> {
+    ) -> Result<Response<Body>, Status> {
+        if method == http::Method::GET
+            && let Some(response) = self.cached_get(node, path).await
+        {
+            return response;
+        }
         let mut request = Request::new(sampan_net::full(body));
         *request.method_mut() = method;
         *request.uri_mut() = upgrade::url(&format!("{}{path}", self.kubelet_url(node)?))?;
@@ -180,6 +237,12 @@ impl Relay {
     /// GETs a path from a node's kubelet.
     pub(crate) async fn kubelet_get(&self, node: &str, path: &str) -> Result<Bytes, Status> {
         let url = format!("{}{path}", self.kubelet_url(node)?);
+        if self.metered_state(node).is_some() {
+            let response = self.metered_get(node, path, None).await?;
+            let code = response.status;
+            let body = code.is_success().then_some(response.body);
+            return body.ok_or_else(|| Status::internal(format!("Get {url:?}: {code}")));
+        }
         let mut request = Request::new(sampan_net::empty());
         *request.uri_mut() = upgrade::url(&url)?;
         let answer = self.client(node, Backend::Kubelet)?.send(request).await;

@@ -1,10 +1,6 @@
 //! Reduces and compresses the responses to a node that asks for it.
 
-use std::io::Write as _;
-
 use bytes::Bytes;
-use flate2::Compression;
-use flate2::write::GzEncoder;
 use futures_util::StreamExt as _;
 use http::Response;
 use http::header::CONTENT_ENCODING;
@@ -33,9 +29,7 @@ pub(super) fn compressed(mut response: Response<Body>) -> Response<Body> {
     }
     respond::set(&mut response, CONTENT_ENCODING, "gzip");
     let compress = |chunk: Result<Bytes, BoxError>| -> Result<Bytes, BoxError> {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-        encoder.write_all(&chunk?)?;
-        Ok(encoder.finish()?.into())
+        Ok(sampan_client::https::compress(&chunk?)?.into())
     };
     response.map(|body| stream_body(body.into_data_stream().map(compress)))
 }

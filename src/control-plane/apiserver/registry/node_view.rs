@@ -5,8 +5,9 @@
 use bytes::Bytes;
 use sampan_api::meta::{at, at_mut, items, items_mut, remove, set};
 use sampan_api::{Options, ResourceDef, UserInfo, text};
-use sampan_client::node_transport::NODE_VIEW;
+use sampan_client::node_transport::{COMPRESSED, NODE_VIEW};
 use sampan_client::node_trust::is_component_user;
+use sampan_client::site::UNREACHABLE_ANNOTATION;
 use serde_json::{Value, json};
 
 use super::cache::Event;
@@ -39,8 +40,9 @@ const OF_ANOTHER_NODE: Paths = &[
     &["spec"],
     &["status", "addresses"],
 ];
-/// The prefixes of the annotations in which a node and the servers exchange orders and progress, up to once a second.
-const OWN_ANNOTATIONS: [&str; 3] = [
+/// The prefixes of the annotations in which a node and the servers exchange orders and reports, up to once a second.
+const OWN_ANNOTATIONS: [&str; 4] = [
+    UNREACHABLE_ANNOTATION,
     "volume-task.sampan.io/",
     "volume-report.sampan.io/",
     "sampan.io/upgrade",
@@ -53,7 +55,9 @@ pub(crate) enum NodeView {
         own: String,
     },
     /// The Pods that a NetworkPolicy may select.
-    Peers,
+    Peers {
+        own: String,
+    },
     /// The kubelet only renews its Lease.
     Leases,
     Whole,
@@ -77,7 +81,9 @@ impl NodeView {
             ("", "nodes") => Self::Nodes {
                 own: node.to_owned(),
             },
-            ("", "pods") if is_component_user(&user.username) => Self::Peers,
+            ("", "pods") if is_component_user(&user.username) => Self::Peers {
+                own: node.to_owned(),
+            },
             ("coordination.k8s.io", "leases") => Self::Leases,
             _ => Self::Whole,
         })
@@ -87,7 +93,7 @@ impl NodeView {
         let reduce: fn(Value) -> Value = match self {
             Self::Nodes { own } if name_of(object) != Some(own.as_bytes()) => another_node,
             Self::Leases => |lease| copy(&lease, IDENTITY, json!({})),
-            Self::Nodes { .. } | Self::Peers | Self::Whole => {
+            Self::Nodes { .. } | Self::Peers { .. } | Self::Whole => {
                 return without_managed_fields(object).unwrap_or_else(|| object.clone());
             }
         };
@@ -97,7 +103,14 @@ impl NodeView {
         }
     }
 
+    /// For an object that is created, or that the watch sees before and after an update.
     pub(super) fn delivery(&self, event: &Event) -> Delivery {
+        if let Self::Peers { own } = self {
+            let mut states = event.old.iter().chain(&event.new);
+            if !states.any(|pod| is_peer_of(own, &pod.bytes())) {
+                return Delivery::Nothing;
+            }
+        }
         let (Some(old), Some(new)) = (&event.old, &event.new) else {
             return Delivery::Object;
         };
@@ -111,7 +124,7 @@ impl NodeView {
                 };
             }
             Self::Nodes { .. } => another_node,
-            Self::Peers => peer,
+            Self::Peers { .. } => peer,
             Self::Leases | Self::Whole => return Delivery::Object,
         };
         if *event.concerns_other_nodes.get_or_init(|| differs(reduce)) {
@@ -120,6 +133,18 @@ impl NodeView {
             Delivery::Nothing
         }
     }
+}
+
+/// The node that makes a request, if it asks for the view of a metered link.
+pub(super) fn metered_node<'a>(user: &'a UserInfo, options: &Options) -> Option<&'a str> {
+    node_of(user).filter(|_| options.other(NODE_VIEW) == Some(COMPRESSED))
+}
+
+/// A Pod on another node is in no rule until it has an address.
+fn is_peer_of(node: &str, pod: &[u8]) -> bool {
+    let field = |parent, name| text::member(text::member(pod, parent)?, name);
+    field("status", "podIPs").is_some()
+        || field("spec", "nodeName") == Some(format!("\"{node}\"").as_bytes())
 }
 
 fn name_of(object: &[u8]) -> Option<&[u8]> {
@@ -247,6 +272,14 @@ mod tests {
                 "{pointer}"
             );
         }
+    }
+
+    #[test]
+    fn a_pod_is_a_peer_on_its_own_node_and_elsewhere_with_an_address() {
+        let pending = br#"{"spec":{"nodeName":"a"},"status":{"phase":"Pending"}}"#;
+        let running = br#"{"spec":{"nodeName":"a"},"status":{"podIPs":[{"ip":"10.42.0.5"}]}}"#;
+        assert!(is_peer_of("a", pending) && is_peer_of("b", running));
+        assert!(!is_peer_of("b", pending));
     }
 
     #[test]

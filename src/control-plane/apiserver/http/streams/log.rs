@@ -2,7 +2,7 @@
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use sampan_api::field::{ErrorList, Path};
 use sampan_api::status::{Cause, Details};
@@ -63,47 +63,53 @@ async fn fetch(relay: &Relay, context: &Context) -> Result<Response<Body>, Statu
         *response.status_mut() = StatusCode::NO_CONTENT;
         return Ok(response);
     }
-    let url = format!(
-        "{}/containerLogs/{}/{}/{}?{}",
-        relay.kubelet_url(node)?,
+    let path = format!(
+        "/containerLogs/{}/{}/{}?{}",
         encode(&info.namespace),
         encode(&info.name),
         encode(&container),
         options.query
     );
-    let mut request = Request::new(empty());
-    *request.uri_mut() = upgrade::url(&url)?;
-    let backend = if options.unchecked {
-        Backend::UnverifiedKubelet
+    let answer = if options.unchecked {
+        request(relay, node, &path, Backend::UnverifiedKubelet).await?
+    } else if let Some(cached) = relay.cached_get(node, &path).await {
+        cached?
     } else {
-        Backend::Kubelet
+        request(relay, node, &path, Backend::Kubelet).await?
     };
-    let client = relay.client(node, backend)?;
-    let answer = client.send(request).await.map_err(|error| {
-        tracing::info!(node, %error, "failed to fetch a container log");
-        Status::internal(format!("Get {url:?}: {error}"))
-    })?;
     if !answer.status().is_success() {
         return Err(complaint(answer, &info.name).await);
     }
-    let (_, body) = answer.into_parts();
-    let mut response = Response::new(body.map_err(Into::into).boxed_unsync());
+    let mut response = Response::new(answer.into_body());
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     Ok(response)
 }
 
+async fn request(
+    relay: &Relay,
+    node: &str,
+    path: &str,
+    backend: Backend,
+) -> Result<Response<Body>, Status> {
+    let url = format!("{}{path}", relay.kubelet_url(node)?);
+    let mut request = Request::new(empty());
+    *request.uri_mut() = upgrade::url(&url)?;
+    let client = relay.client(node, backend)?;
+    let answer = client.send(request).await.map_err(|error| {
+        tracing::info!(node, %error, "failed to fetch a container log");
+        Status::internal(format!("Get {url:?}: {error}"))
+    })?;
+    Ok(answer.map(|body| body.map_err(Into::into).boxed_unsync()))
+}
+
 /// Converts a kubelet's error response to a status.
-async fn complaint(answer: Response<Incoming>, pod: &str) -> Status {
+async fn complaint(answer: Response<Body>, pod: &str) -> Status {
     let code = answer.status();
-    let text = match Limited::new(answer.into_body(), MAX_COMPLAINT)
-        .collect()
-        .await
-    {
-        Ok(body) => String::from_utf8_lossy(&body.to_bytes())
-            .trim_end()
-            .to_owned(),
+    let body = axum::body::Body::new(answer.into_body());
+    let text = match axum::body::to_bytes(body, MAX_COMPLAINT).await {
+        Ok(body) => String::from_utf8_lossy(&body).trim_end().to_owned(),
         Err(_) => String::new(),
     };
     match code {

@@ -20,7 +20,7 @@ pub(super) async fn answer(
     context: &Context,
     changed: Option<String>,
 ) -> Result<Response<Body>, Status> {
-    let (client, base) = backend(relay, context)?;
+    let (client, base, kubelet) = backend(relay, context)?;
     let raw_path = request.uri().path().to_owned();
     let query = request
         .uri()
@@ -31,11 +31,17 @@ pub(super) async fn answer(
         Some(path) => subpath::changed(&path),
         None => subpath::of(&context.info),
     };
-    let target = upgrade::url(&format!("{base}{}{query}", subpath::encode(&path)))?;
+    let path_and_query = format!("{}{query}", subpath::encode(&path));
+    let target = upgrade::url(&format!("{base}{path_and_query}"))?;
     let wants_upgrade = reverse_proxy::wants_upgrade(request.headers());
     if path.is_empty() && matches!(*request.method(), Method::GET | Method::HEAD) && !wants_upgrade
     {
         return Ok(redirect(&format!("{raw_path}/{query}")));
+    }
+    if let Some(node) = kubelet.filter(|_| request.method() == Method::GET && !wants_upgrade)
+        && let Some(response) = relay.cached_get(node, &path_and_query).await
+    {
+        return response;
     }
     let authority = target.authority().map(ToString::to_string);
     let to = Destination {
@@ -53,8 +59,11 @@ pub(super) async fn answer(
     forward::forward(&client, request, from, to).await
 }
 
-/// The HTTP client and base URL for the backend.
-fn backend(relay: &Relay, context: &Context) -> Result<(HttpClient, String), Status> {
+/// The HTTP client and base URL for the backend, and the name of its node if it is a kubelet.
+fn backend<'a>(
+    relay: &Relay,
+    context: &'a Context,
+) -> Result<(HttpClient, String, Option<&'a str>), Status> {
     let info = &context.info;
     let kind = info.resource.trim_end_matches('s');
     let (scheme, name, port) = location::split_target(&info.name)
@@ -73,13 +82,17 @@ fn backend(relay: &Relay, context: &Context) -> Result<(HttpClient, String), Sta
             } else {
                 Backend::Workload
             };
-            Ok((relay.client(name, backend)?, url))
+            Ok((
+                relay.client(name, backend)?,
+                url,
+                is_kubelet.then_some(name),
+            ))
         }
         "pods" => {
             let pod = read("pods", &info.namespace, name)?;
             let url = location::pod_backend(&pod, scheme, port)?;
             let node = meta::text(&pod, &["spec", "nodeName"]);
-            Ok((relay.client(node, Backend::Workload)?, url))
+            Ok((relay.client(node, Backend::Workload)?, url, None))
         }
         _ => {
             let wanted = location::ServicePort {
@@ -93,7 +106,7 @@ fn backend(relay: &Relay, context: &Context) -> Result<(HttpClient, String), Sta
             let endpoints = read("endpoints", &info.namespace, name)?;
             let pod = |name: &str| read("pods", &info.namespace, name).ok();
             let (node, url) = location::service_backend(&service, &endpoints, &pod, &wanted)?;
-            Ok((relay.client(&node, Backend::Workload)?, url))
+            Ok((relay.client(&node, Backend::Workload)?, url, None))
         }
     }
 }

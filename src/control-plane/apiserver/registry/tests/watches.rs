@@ -307,3 +307,49 @@ async fn a_snapshot_expires_watches_and_reaches_observers() {
     assert_eq!(names(&bed.list(Options::default()).await.unwrap()), ["new"]);
     assert!(core.codec.check_complete().is_err());
 }
+
+#[tokio::test]
+async fn a_metered_node_gets_endpoints_in_batches_and_policies_at_once() {
+    const SLICES: &str = "discovery.k8s.io/v1/endpointslices";
+    const POLICIES: &str = "networking.k8s.io/v1/networkpolicies";
+    let bed = bed();
+    let annotations = json!({sampan_client::site::UNREACHABLE_ANNOTATION: "pi"});
+    let node = json!({"metadata": {"name": "shed", "annotations": annotations}});
+    let start = revision(&bed.create("v1/nodes", "-", node).await.unwrap());
+    let shed = UserInfo::authenticated("system:node:shed", &["system:nodes"]);
+    let shed = crate::inprocess::InProcess::external(bed.server.clone(), shed);
+    let watch = async |resource: &str| {
+        let mut request = request(Verb::Watch, target(resource, "-", "-"), Body::None);
+        request.options.resource_version = Some(start.to_string());
+        request.options.other = vec![("nodeView".to_owned(), "gzip".to_owned())];
+        shed.watch(request).await.unwrap()
+    };
+    let mut slices = watch(SLICES).await;
+    let mut policies = watch(POLICIES).await;
+    let slice = |name: &str, node: &str, address: &str| {
+        let endpoints = json!([{"nodeName": node, "addresses": [address]}]);
+        json!({"metadata": {"name": name}, "addressType": "IPv4", "endpoints": endpoints})
+    };
+    let create = async |resource, object| bed.create(resource, "default", object).await.unwrap();
+    let next = async |events: &mut WatchStream| brief(&events.next().await.unwrap().unwrap());
+
+    create(SLICES, slice("home", "pi", "10.42.0.2")).await;
+    let moved = slice("home", "pi", "10.42.0.3");
+    let moved = bed.patch(SLICES, "default", "home", moved).await.unwrap();
+    let policy = json!({"metadata": {"name": "deny"}, "spec": {"podSelector": {}}});
+    create(POLICIES, policy).await;
+    assert_eq!(next(&mut policies).await.1, "deny");
+
+    // The site's own endpoint takes along the last state of the other slice, in order.
+    let own = create(SLICES, slice("own", "shed", "10.42.1.2")).await;
+    let held = (EventKind::Modified, "home".to_owned(), revision(&moved));
+    assert_eq!(next(&mut slices).await, held);
+    assert_eq!(next(&mut slices).await.2, revision(&own));
+
+    let deleted = bed.delete(SLICES, "default", "home", json!({})).await;
+    deleted.unwrap();
+    tokio::time::pause();
+    let paused_at = tokio::time::Instant::now();
+    assert_eq!(next(&mut slices).await.0, EventKind::Deleted);
+    assert!(paused_at.elapsed().as_secs() >= 600);
+}

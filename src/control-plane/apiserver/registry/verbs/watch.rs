@@ -13,14 +13,15 @@ use sampan_api::resource::api_version;
 use sampan_api::{Reason, Status};
 use sampan_client::{Error, EventKind, WatchEvent};
 use sampan_store::Revision;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, Sleep};
 
 use super::super::cache::{Cache, Event, Snapshot, Subscription, TooOld};
 use super::super::call::Call;
 use super::super::codec;
+use super::super::endpoint_batch::{self, Batch, Urgency};
 use super::super::filter::Filter;
-use super::super::node_view::{Delivery, NodeView};
+use super::super::node_view::{Delivery, NodeView, metered_node};
 use super::super::object::{Object, resplice};
 use super::list::parse_revision;
 use crate::request::Reply;
@@ -75,6 +76,17 @@ pub async fn run(call: Call) -> Result<Reply, Status> {
     let bookmarks = call.options.allow_watch_bookmarks;
     let done = call.def.is_custom() && !is_served(&call);
     let node_view = NodeView::of(&call.user, &call.def, &call.options);
+    let metered = metered_node(&call.user, &call.options);
+    let is_batched =
+        (call.def.group(), &*call.def.plural) == ("discovery.k8s.io", "endpointslices");
+    let batch = metered.filter(|_| is_batched).map(|_| Box::default());
+    // Reading one object again after an outage costs less than keeping its position valid.
+    let selector = call.options.field_selector.as_deref().unwrap_or_default();
+    let first_bookmark = if metered.is_some() && selector.starts_with("metadata.name=") {
+        timeout
+    } else {
+        bookmark_interval(node_view.as_ref())
+    };
     // Boxed, because it is large and moved with every event.
     let watch = Box::new(Watch {
         timer: Box::pin(tokio::time::sleep_until(now + timeout)),
@@ -88,9 +100,10 @@ pub async fn run(call: Call) -> Result<Reply, Status> {
         }),
         ready: VecDeque::new(),
         deadline: now + timeout,
-        bookmark: bookmarks.then_some(now + bookmark_interval(node_view.as_ref())),
+        bookmark: bookmarks.then_some(now + first_bookmark),
         is_bookmark_due: bookmarks && node_view.is_some(),
         node_view,
+        batch,
         done,
         cache,
         filter,
@@ -146,7 +159,9 @@ struct Watch {
     /// A bookmark follows as soon as the watch has caught up. A node's first one confirms the position that it asked for.
     is_bookmark_due: bool,
     node_view: Option<NodeView>,
-    /// Fires at the deadline or the next bookmark, whichever is first.
+    /// Only for the EndpointSlices of a metered node.
+    batch: Option<Box<Batch>>,
+    /// Fires at the deadline, the next bookmark or the end of the batch, whichever is first.
     timer: Pin<Box<Sleep>>,
     done: bool,
 }
@@ -171,6 +186,7 @@ impl Watch {
                 Ok(false) if self.subscription.is_closed() => self.done = true,
                 Ok(false) if self.is_bookmark_due => {
                     self.is_bookmark_due = false;
+                    self.show_batch();
                     self.show_bookmark();
                 }
                 Ok(false) => self.pause().await,
@@ -182,11 +198,10 @@ impl Watch {
         }
     }
 
-    /// Waits for a change, the next bookmark or the deadline.
+    /// Waits for a change, the next bookmark, the end of the batch or the deadline.
     async fn pause(&mut self) {
-        let until = self
-            .bookmark
-            .map_or(self.deadline, |at| at.min(self.deadline));
+        let timers = self.bookmark.into_iter().chain(self.batch_due());
+        let until = timers.fold(self.deadline, Instant::min);
         if self.timer.deadline() != until {
             self.timer.as_mut().reset(until);
         }
@@ -199,6 +214,9 @@ impl Watch {
     fn on_time(&mut self) {
         let now = Instant::now();
         self.done = now >= self.deadline;
+        if self.done || self.batch_due().is_some_and(|due| now >= due) {
+            self.show_batch();
+        }
         if let Some(at) = self.bookmark
             && (now >= at || self.done)
         {
@@ -213,8 +231,47 @@ impl Watch {
         }
     }
 
+    fn batch_due(&self) -> Option<Instant> {
+        self.batch.as_ref()?.due()
+    }
+
+    fn show_batch(&mut self) {
+        if let Some(batch) = &mut self.batch {
+            self.ready.extend(batch.take());
+        }
+    }
+
+    /// Adds an event to the batch, and sends that if it is due.
+    fn hold(&mut self, event: &Event, kind: EventKind, object: &Bytes) -> Result<(), Status> {
+        let object = codec::serve(&self.call.def, &self.call.version, object)?;
+        let urgency = self.urgency(event);
+        let now = Instant::now();
+        if let Some(batch) = &mut self.batch {
+            batch.push(event.key(), WatchEvent { kind, object }, urgency, now);
+        }
+        if self.batch_due().is_some_and(|due| now >= due) {
+            self.show_batch();
+        }
+        Ok(())
+    }
+
+    fn urgency(&self, event: &Event) -> Urgency {
+        let Some(own) = metered_node(&self.call.user, &self.call.options) else {
+            return Urgency::Now;
+        };
+        let parse = |object: Option<&Arc<Object>>| -> Value {
+            let parsed = object.and_then(|object| serde_json::from_slice(&object.bytes()).ok());
+            parsed.unwrap_or_default()
+        };
+        let core = self.call.server.core();
+        let get_node = |name: &str| parse(core.get("", "nodes", None, name).as_ref());
+        let states = [&parse(event.old.as_ref()), &parse(event.new.as_ref())];
+        endpoint_batch::urgency(own, states, get_node)
+    }
+
+    /// A bookmark never overtakes held events, since the client would resume after them.
     fn show_bookmark(&mut self) {
-        if self.position > self.shown {
+        if self.position > self.shown && self.batch_due().is_none() {
             self.shown = self.position;
             let bookmark = self.bookmark_event(false);
             self.ready.push_back(bookmark);
@@ -281,13 +338,17 @@ impl Watch {
             let old = self.sees(event.old.as_ref()).await?;
             let new = self.sees(event.new.as_ref()).await?;
             let delivery = match &self.node_view {
-                Some(node_view) if old && new => node_view.delivery(event),
+                Some(node_view) if new && (old || event.old.is_none()) => node_view.delivery(event),
                 Some(_) | None => Delivery::Object,
             };
             match delivery {
                 Delivery::Object => {
-                    if let Some(shown) = view(event, old, new) {
-                        seen.push(shown);
+                    if let Some((kind, object)) = view(event, old, new) {
+                        if self.batch.is_some() {
+                            self.hold(event, kind, &object)?;
+                        } else {
+                            seen.push((kind, object));
+                        }
                         self.shown = if self.node_view.is_some() {
                             event.revision
                         } else {

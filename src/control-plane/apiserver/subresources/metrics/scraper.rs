@@ -48,12 +48,14 @@ struct NodeScrape {
 struct NodeCacheEntry {
     last: Option<NodeScrape>,
     rates: Option<Arc<Rates>>,
+    /// Until when the rates of a metered node are reused.
+    metered_until: Option<Instant>,
 }
 
 impl NodeCacheEntry {
     fn is_current(&self) -> bool {
         let last = self.last.as_ref();
-        last.is_some_and(|last| last.taken.elapsed() < OLD)
+        last.is_some_and(|last| self.metered_until.unwrap_or(last.taken).elapsed() < OLD)
     }
 }
 
@@ -84,16 +86,15 @@ impl NodeScraper {
         };
         let mut kept = kept.lock().await;
         let age = kept.last.as_ref().map(|last| last.taken.elapsed());
-        if age.is_some_and(|age| age < FRESH)
+        let metered_until = self.relay.metered_period_end(node);
+        let is_same_period = metered_until.is_some() && metered_until == kept.metered_until;
+        if (is_same_period || age.is_some_and(|age| age < FRESH))
             && let Some(rates) = &kept.rates
         {
             return Some(Arc::clone(rates));
         }
-        let before = match kept
-            .last
-            .take()
-            .filter(|_| age.is_some_and(|age| age < OLD))
-        {
+        let is_current = kept.is_current();
+        let before = match kept.last.take().filter(|_| is_current) {
             Some(last) => last,
             None => {
                 let first = self.scrape(node).await?;
@@ -106,6 +107,7 @@ impl NodeScraper {
         *kept = NodeCacheEntry {
             last: Some(now),
             rates: Some(Arc::clone(&rates)),
+            metered_until,
         };
         Some(rates)
     }

@@ -23,6 +23,7 @@ const OURS_ONLY: &[&str] = &[
     "flannel-iface-routing",
     "lb-pool",
     "link",
+    "link-allowance",
     "node-failover",
     "raft-profile",
     "shutdown-flush-timeout",

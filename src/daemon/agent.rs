@@ -67,6 +67,8 @@ pub(crate) struct NodeHost {
     pub(crate) local_nodes: sampan_client::site::LocalNodes,
     pub(crate) network_policy: sampan_network::policy::Enforcer,
     pub(crate) ingress_metrics: Arc<sampan_ingress::metrics::Metrics>,
+    /// What a remote node's uplink has carried this month, once that is known.
+    pub(crate) monthly_bytes: watch::Sender<Option<u64>>,
     /// Makes the kubelet update the Node's status now.
     pub(crate) readiness_changed: Arc<Notify>,
     /// In this or an earlier round.
@@ -311,6 +313,7 @@ impl Rounds<'_> {
                 local_nodes: sampan_client::site::LocalNodes::new(&identity.name),
                 network_policy: sampan_network::policy::Enforcer::default(),
                 ingress_metrics: Arc::default(),
+                monthly_bytes: watch::Sender::new(None),
                 readiness_changed: Arc::default(),
                 kubelet_has_run: Arc::clone(&kubelet_has_run),
                 process_shutdown: shutdown.clone(),

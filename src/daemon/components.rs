@@ -38,6 +38,7 @@ pub(crate) mod scheduler;
 mod servicelb;
 mod tunnel;
 mod upgrade;
+pub(crate) mod uplink;
 mod volume_backup;
 
 use futures_util::future::BoxFuture;

@@ -15,6 +15,7 @@ pub fn option_warnings(settings: &Settings) -> Vec<String> {
     warnings.extend(Disabled::notes(settings));
     warnings.extend(crate::node::notices(settings));
     warnings.extend(crate::admission::warning(settings));
+    warnings.extend(crate::components::uplink::option_warning(settings));
     warnings
 }
 

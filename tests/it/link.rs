@@ -47,7 +47,25 @@ fn a_metered_agent_shares_one_connection_and_gets_only_what_it_uses() {
     let server = start("server", "a", &home, &[written]);
     let route = ["route", "replace", "default", "via", &home.address];
     run(shed.command("ip").args(route));
-    let joining = [format!("--server={url}"), "--link=metered".to_owned()];
+    // A count from an earlier run, of a month that cannot end during the test.
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    let count = json!({
+        "sampan.io/traffic-month": "9000-01",
+        "sampan.io/traffic-bytes": "450000000",
+        "sampan.io/traffic-interface": "ppp0",
+        "sampan.io/traffic-boot-id": boot_id.trim(),
+        "sampan.io/traffic-counter": "0",
+    });
+    let metadata = json!({"namespace": "kube-node-lease", "name": "b", "annotations": count});
+    let lease =
+        json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata});
+    wait_ready(&server, "a");
+    server.apply(&lease.to_string());
+    let joining = [
+        format!("--server={url}"),
+        "--link=metered".to_owned(),
+        "--link-allowance=500MB".to_owned(),
+    ];
     let agent = start("agent", "b", &shed, &joining);
     wait_ready(&server, "b");
 
@@ -72,16 +90,30 @@ fn a_metered_agent_shares_one_connection_and_gets_only_what_it_uses() {
         let is_stretched = lease["spec"]["leaseDurationSeconds"] == 240;
         is_stretched.then_some(()).ok_or(lease.to_string())
     });
-    eventually("status shows the link and the tunnel", || {
-        let mut status = home.command(env!("CARGO_BIN_EXE_sampan"));
-        status.args(["status", "--data-dir"]).arg(&server.data_dir);
-        let shown = String::from_utf8(output(&mut status).stdout).unwrap();
-        let expected = [
-            "link of b: metered, 0.0 MB this month on eth0",
-            "tunnel from b: connected",
-        ];
-        let is_shown = expected.iter().all(|line| shown.contains(line));
-        is_shown.then_some(()).ok_or(shown)
+    eventually(
+        "status shows the link, its allowance and the tunnel",
+        || {
+            let mut status = home.command(env!("CARGO_BIN_EXE_sampan"));
+            status.args(["status", "--data-dir"]).arg(&server.data_dir);
+            let shown = String::from_utf8(output(&mut status).stdout).unwrap();
+            let expected = [
+                "link of b: metered, 450.0 MB this month on eth0, of 500 MB allowed",
+                " MB for heartbeats",
+                "Node b: data allowance: 80 % of this month's 500 MB are used",
+                "tunnel from b: connected",
+            ];
+            let is_shown = expected.iter().all(|line| shown.contains(line));
+            is_shown.then_some(()).ok_or(shown)
+        },
+    );
+
+    // Each fresh summary has other times.
+    eventually("a repeated read of metrics does not reach the node", || {
+        let read = || server.get_json("/api/v1/nodes/b/proxy/stats/summary");
+        let first = read()?;
+        std::thread::sleep(std::time::Duration::from_millis(1100));
+        let is_cached = first["node"]["nodeName"] == "b" && first == read()?;
+        is_cached.then_some(()).ok_or(first.to_string())
     });
 
     // A component has its own permissions on the shared connection, and none of the kubelet's.

@@ -6,9 +6,10 @@ use ipnet::IpNet;
 
 use crate::settings::{FlannelBackend, NodeFailover, NodeLink, RaftProfile, Settings};
 use crate::values::{
-    absolute_directory, address_range, any_address, boolean, data_dir, domain, etcd_url, file_mode,
-    host_name, key_value, lifetime, net, node_address, node_name, non_empty, port, port_range,
-    server_url, set, snapshotter, socket_path, subject_name, taint, unicast_address,
+    absolute_directory, address_range, any_address, boolean, data_dir, data_volume, domain,
+    etcd_url, file_mode, host_name, key_value, lifetime, net, node_address, node_name, non_empty,
+    port, port_range, server_url, set, snapshotter, socket_path, subject_name, taint,
+    unicast_address,
 };
 use crate::{arguments, k3s};
 
@@ -683,6 +684,19 @@ pub static OPTIONS: &[OptionDef] = &[
         "An agent's network link to the servers: lan, wan (slow, with outages), or metered (also paid by the byte)",
         |s, v| {
             s.link = NodeLink::parse(v)?;
+            Ok(())
+        },
+    ),
+    row(
+        "link-allowance",
+        Group::Node,
+        One,
+        "SIZE",
+        None,
+        Both,
+        "A wan or metered agent's traffic for each calendar month, such as 500MB; it warns at 80 % and 100 %",
+        |s, v| {
+            s.link_allowance = Some(data_volume(v)?);
             Ok(())
         },
     ),

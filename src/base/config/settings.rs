@@ -49,6 +49,8 @@ pub struct Settings {
     pub node_labels: Vec<(String, String)>,
     pub node_taints: Vec<Taint>,
     pub link: NodeLink,
+    /// In bytes for each month.
+    pub link_allowance: Option<u64>,
     pub cluster_cidrs: Vec<IpNet>,
     pub node_masks: NodeMasks,
     pub service_cidrs: Vec<IpNet>,

@@ -362,6 +362,26 @@ pub(crate) fn lifetime(value: &str) -> Result<Duration, String> {
         })
 }
 
+/// Bytes as a data plan states them: `500MB`, `1.5 GB`, `2Gi`.
+pub(crate) fn data_volume(value: &str) -> Result<u64, String> {
+    const UNITS: [(&str, u64); 4] = [
+        ("m", 1_000_000),
+        ("g", 1_000_000_000),
+        ("mi", 1 << 20),
+        ("gi", 1 << 30),
+    ];
+    let text = value.trim().to_ascii_lowercase();
+    let text = text.strip_suffix('b').unwrap_or(&text);
+    let bytes = UNITS.iter().find_map(|(unit, factor)| {
+        let number: f64 = text.strip_suffix(unit)?.trim_end().parse().ok()?;
+        Some(number * *factor as f64)
+    });
+    bytes
+        .filter(|bytes| (1e6..1e18).contains(bytes))
+        .map(|bytes| bytes as u64)
+        .ok_or_else(|| "expected a size such as 500MB or 2GB, at least 1MB".to_owned())
+}
+
 /// A Go duration: `2m0s`, `1.5m`, `0`.
 pub(crate) fn duration(value: &str) -> Result<Duration, String> {
     if value.is_empty() {
@@ -433,6 +453,23 @@ pub(crate) fn socket_path(value: &str) -> Result<PathBuf, String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_data_volume_needs_its_unit() {
+        for (text, expected) in [
+            ("500MB", Some(500_000_000)),
+            ("1.5 gb", Some(1_500_000_000)),
+            ("2G", Some(2_000_000_000)),
+            ("1GiB", Some(1 << 30)),
+            ("500", None),
+            ("0MB", None),
+            ("-1GB", None),
+            ("infGB", None),
+            ("1,5GB", None),
+        ] {
+            assert_eq!(data_volume(text).ok(), expected, "{text}");
+        }
+    }
 
     #[test]
     fn address_ranges_are_read_in_every_notation() {

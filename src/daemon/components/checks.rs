@@ -77,7 +77,9 @@ async fn keep_checking(
             schedule.refresh(&node.settings, &is_disabled).await,
         );
         let run = move || check::run(&settings, &is_disabled, &probes, Some(largest_paths));
-        let report = task::spawn_blocking(run).await?;
+        let mut report = task::spawn_blocking(run).await?;
+        let allowance = super::uplink::allowance_findings(node).await;
+        report.findings.extend(allowance);
         log_new_findings(&reports.borrow(), &report);
         reports.send_replace(report);
         reached.send_replace(schedule.reached_remote_nodes().join(" "));

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use super::launch::together;
 use super::{
-    Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role, network,
+    Component, Context, Disable, HealthEndpoint, Identity, Instance, Pages, Role, network, uplink,
 };
 use crate::agent::{NodeHost, link_of};
 use crate::parts;
@@ -211,9 +211,21 @@ impl PreparedKubelet {
             },
         );
         if link_of(&node.settings).is_remote() {
+            let to = traffic::Destinations {
+                client: self.client.clone(),
+                node: self.settings.node_name.clone(),
+                allowance: node.settings.link_allowance,
+                monthly_bytes: node.monthly_bytes.clone(),
+            };
+            drop(task::spawn(
+                "uplink-traffic",
+                traffic::run(to, stop.clone()),
+            ));
+        }
+        if link_of(&node.settings) == Link::Metered {
             let name = self.settings.node_name.clone();
-            let counting = traffic::run(self.client.clone(), name, stop.clone());
-            drop(task::spawn("uplink-traffic", counting));
+            let publishing = uplink::publish_unreachable(self.client.clone(), name, stop.clone());
+            drop(task::spawn("unreachable-nodes", publishing));
         }
         let state = self.server_state(&kubelet)?;
         let identity = Arc::clone(&node.membership.serving);

@@ -1,13 +1,14 @@
 //! NetworkPolicy enforcement.
 
 use anyhow::Context as _;
+use sampan_api::link::Link;
 use sampan_client::Informers;
 use sampan_network::policy::{Enforcer, Settings, TABLE_NAME};
 use sampan_util::metrics::family::Family;
 
 use super::{Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role};
 use super::{network, proxy};
-use crate::agent::NodeHost;
+use crate::agent::{NodeHost, link_of};
 use crate::parts::report_errors;
 
 const NAME: &str = "network-policy";
@@ -53,6 +54,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         node_name: node.identity.name.clone(),
         families: network::settings(&node)?.families(),
         cluster_dns: node.cluster_dns(),
+        is_metered: link_of(&node.settings) == Link::Metered,
     };
     if node.disabled.contains("dns") {
         settings.cluster_dns.clear();

@@ -107,7 +107,14 @@ pub struct Kubelet {
 impl Kubelet {
     /// Must be called within a tokio runtime.
     pub fn new(settings: Settings, parts: KubeletDeps) -> Self {
-        let recorder = Recorder::new(parts.client.clone(), "kubelet", &settings.node_name);
+        // A crash loop repeats these for as long as it lasts.
+        let spared: &[&str] = if settings.is_metered() {
+            &["BackOff", "Created", "Pulled", "Started"]
+        } else {
+            &[]
+        };
+        let recorder =
+            Recorder::sparing(parts.client.clone(), "kubelet", &settings.node_name, spared);
         let settings = Arc::new(settings);
         Self {
             puller: Puller::new(

@@ -5,6 +5,7 @@ use crate::node::cloud::CloudProvider;
 use crate::qos::Amounts;
 use crate::runtime::registries::Registries;
 use k8s_openapi::api::core::v1::Taint;
+use sampan_api::link::{self, Link};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -103,6 +104,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Whether the node pays for every byte.
+    pub(crate) fn is_metered(&self) -> bool {
+        Link::from_label(self.labels.get(link::LABEL).map(String::as_str)) == Link::Metered
+    }
+
     pub const DEFAULT_MAX_PODS: u32 = 110;
     pub const DEFAULT_PORT: u16 = 10250;
 

@@ -5,6 +5,7 @@
 
 mod conditions;
 mod containers;
+mod crash_loop;
 mod ended;
 mod patch;
 mod phase;
@@ -20,6 +21,7 @@ use k8s_openapi::api::core::v1::{HostIP, PodIP, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 pub(crate) use containers::next_change;
+pub use crash_loop::CrashLoopDelay;
 pub use ended::{TerminationCounts, TerminationKey};
 pub use patch::status_patch;
 

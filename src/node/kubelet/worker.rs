@@ -531,10 +531,25 @@ impl Worker {
         let Some(patch) = self.status_patch(plan) else {
             return;
         };
+        if let Some(delay) = self.report_delay(plan) {
+            self.wake_after(delay);
+            return;
+        }
         self.memory.is_reporting = true;
         let failures = self.memory.report_failures;
         let job = self.scope().report(patch, failures);
         self.jobs.spawn(task::boxed(job));
+    }
+
+    /// How long a metered node may still hold back the status of a Pod in a crash loop.
+    fn report_delay(&mut self, plan: &Plan) -> Option<Duration> {
+        if !self.context.settings.is_metered() || plan.stop.is_some() {
+            return None;
+        }
+        let wanted = serde_json::to_value(&plan.status).ok()?;
+        let memory = &mut self.memory;
+        let delay = &mut memory.crash_loop_delay;
+        delay.remaining(&memory.reported, &wanted, Instant::now())
     }
 
     fn publish(&self) {

@@ -41,6 +41,8 @@ pub struct Settings {
     pub families: Vec<Family>,
     /// The addresses of the `kube-dns` Service, if the built-in DNS serves it.
     pub cluster_dns: Vec<IpAddr>,
+    /// Watch all Pods only once a namespace has both a policy and a Pod on this node.
+    pub is_metered: bool,
 }
 
 /// A sandbox on this node.

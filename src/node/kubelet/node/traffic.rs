@@ -4,13 +4,15 @@
 //! interface's counter, so it continues over a restart without a file.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
+use sampan_client::traffic::Cause;
 use sampan_client::{Client, Error, Patch};
 use sampan_util::Shutdown;
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::lease::NAMESPACE;
@@ -20,6 +22,7 @@ const BYTES: &str = "sampan.io/traffic-bytes";
 const INTERFACE: &str = "sampan.io/traffic-interface";
 const BOOT_ID: &str = "sampan.io/traffic-boot-id";
 const COUNTER: &str = "sampan.io/traffic-counter";
+const ALLOWANCE: &str = "sampan.io/traffic-allowance";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The first poll waits for the Lease.
@@ -27,6 +30,8 @@ const FIRST_POLL: Duration = Duration::from_secs(5);
 /// A report is due after this time or this many bytes, which is what a power cut can leave uncounted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 const REPORT_BYTES: u64 = 1_000_000;
+/// A clock that shows an earlier month for this many polls is believed. After a boot, NTP corrects it sooner.
+const POLLS_TO_GO_BACK: u32 = 5;
 
 /// The bytes that an interface has sent and received since it was created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +46,8 @@ pub struct Traffic {
     /// In UTC, such as `2026-12`.
     pub month: String,
     pub bytes: u64,
+    /// The part of `bytes` that went to the servers. Version 0.4.0 reports none.
+    pub causes: BTreeMap<Cause, u64>,
     last: Reading,
 }
 
@@ -48,11 +55,23 @@ pub fn month_of(time: Timestamp) -> String {
     time.strftime("%Y-%m").to_string()
 }
 
+/// The node's `--link-allowance` in bytes.
+pub fn allowance_of(lease: &Lease) -> Option<u64> {
+    let annotations = lease.metadata.annotations.as_ref()?;
+    annotations.get(ALLOWANCE)?.parse().ok()
+}
+
+fn key_of(cause: Cause) -> String {
+    format!("{BYTES}-{}", cause.key())
+}
+
 impl Traffic {
     pub fn of(lease: &Lease) -> Option<Self> {
         let annotations = lease.metadata.annotations.as_ref()?;
         let text = |key: &str| annotations.get(key).cloned();
+        let count_of = |cause| Some((cause, text(&key_of(cause))?.parse().ok()?));
         Some(Self {
+            causes: Cause::ALL.into_iter().filter_map(count_of).collect(),
             month: text(MONTH)?,
             bytes: text(BYTES)?.parse().ok()?,
             last: Reading {
@@ -67,45 +86,94 @@ impl Traffic {
         &self.last.interface
     }
 
-    fn annotations(&self) -> BTreeMap<&'static str, String> {
-        BTreeMap::from([
+    fn annotations(&self) -> BTreeMap<String, String> {
+        let totals = [
             (MONTH, self.month.clone()),
             (BYTES, self.bytes.to_string()),
             (BOOT_ID, self.last.boot_id.clone()),
             (INTERFACE, self.last.interface.clone()),
             (COUNTER, self.last.counter.to_string()),
-        ])
+        ];
+        let causes = self.causes.iter();
+        let causes = causes.map(|(cause, bytes)| (key_of(*cause), bytes.to_string()));
+        let totals = totals.map(|(key, value)| (key.to_owned(), value));
+        causes.chain(totals).collect()
     }
 
-    /// The count after another reading. A clock that is behind, as after a boot without an RTC, starts no month.
-    fn next(before: Option<&Self>, now: Reading, month: String) -> Self {
-        let Some(before) = before else {
-            // What the counter holds may be from other months.
-            return Self {
-                month,
-                bytes: 0,
-                last: now,
-            };
-        };
-        let added = if before.last.boot_id != now.boot_id {
-            now.counter
-        } else if before.last.interface != now.interface {
+    /// A count that begins at `last`.
+    fn empty(month: String, last: Reading) -> Self {
+        Self {
+            month,
+            bytes: 0,
+            causes: Cause::ALL.map(|cause| (cause, 0)).into(),
+            last,
+        }
+    }
+
+    fn add(&mut self, bytes: u64, causes: &BTreeMap<Cause, u64>) {
+        self.bytes = self.bytes.saturating_add(bytes);
+        for (cause, bytes) in causes {
+            let count = self.causes.entry(*cause).or_default();
+            *count = count.saturating_add(*bytes);
+        }
+    }
+}
+
+impl Reading {
+    fn bytes_since(&self, before: &Self) -> u64 {
+        if before.boot_id != self.boot_id {
+            self.counter
+        } else if before.interface != self.interface {
             0
         } else {
             // A modem's interface is created anew for each connection.
-            let grown = now.counter.checked_sub(before.last.counter);
-            grown.unwrap_or(now.counter)
-        };
-        let carried = if month > before.month {
-            0
-        } else {
-            before.bytes
-        };
-        Self {
-            month: month.max(before.month.clone()),
-            bytes: carried.saturating_add(added),
-            last: now,
+            let grown = self.counter.checked_sub(before.counter);
+            grown.unwrap_or(self.counter)
         }
+    }
+}
+
+/// Keeps the count in the right month, whatever the clock does. Pure.
+#[derive(Default)]
+struct Meter {
+    count: Option<Traffic>,
+    /// The count that a later month has replaced. It continues if that was a jump of the clock.
+    replaced: Option<Traffic>,
+    /// For how many polls the clock has shown an earlier month than the count.
+    polls_behind: u32,
+}
+
+impl Meter {
+    /// Adds a reading, and the bytes by cause since the last one.
+    fn record(
+        &mut self,
+        reading: Reading,
+        causes: &BTreeMap<Cause, u64>,
+        now: Timestamp,
+    ) -> &Traffic {
+        let month = month_of(now);
+        let Some(mut count) = self.count.take() else {
+            // What the counter holds may be from other months.
+            return self.count.insert(Traffic::empty(month, reading));
+        };
+
+        // A board without an RTC boots in 1970.
+        let is_plausible = SystemTime::from(now) >= sampan_util::clock::first_release();
+        let is_behind = is_plausible && month < count.month;
+        self.polls_behind = if is_behind { self.polls_behind + 1 } else { 0 };
+        if month > count.month {
+            let next = Traffic::empty(month, count.last.clone());
+            self.replaced = Some(std::mem::replace(&mut count, next));
+        } else if let Some(earlier) = self.replaced.take_if(|earlier| earlier.month == month) {
+            count.add(earlier.bytes, &earlier.causes);
+            count.month = month;
+        } else if self.polls_behind >= POLLS_TO_GO_BACK {
+            count.month = month;
+        }
+
+        count.add(reading.bytes_since(&count.last), causes);
+        count.last = reading;
+        self.count.insert(count)
     }
 }
 
@@ -161,44 +229,57 @@ fn read() -> Option<Reading> {
     })
 }
 
+/// Where a node's count goes.
+pub struct Destinations {
+    pub client: Client,
+    pub node: String,
+    /// Reported beside the count.
+    pub allowance: Option<u64>,
+    /// Gets the month's bytes at each poll.
+    pub monthly_bytes: watch::Sender<Option<u64>>,
+}
+
 struct Reporter {
-    client: Client,
-    node: String,
-    count: Option<Traffic>,
+    to: Destinations,
+    meter: Meter,
     /// When which count was last written.
-    reported: Option<(Instant, u64)>,
+    reported: Option<(Instant, Traffic)>,
 }
 
 impl Reporter {
     async fn poll(&mut self) -> Result<(), Error> {
+        let Destinations { client, node, .. } = &self.to;
         let Some(reading) = read() else {
             return Ok(());
         };
-        if self.count.is_none() {
-            self.count = Traffic::of(&self.client.get(Some(NAMESPACE), &self.node).await?);
+        if self.meter.count.is_none() {
+            self.meter.count = Traffic::of(&client.get(Some(NAMESPACE), node).await?);
         }
-        let count = Traffic::next(self.count.as_ref(), reading, month_of(Timestamp::now()));
-        let count = self.count.insert(count);
-        let is_due = self.reported.is_none_or(|(at, bytes)| {
-            at.elapsed() >= REPORT_INTERVAL || count.bytes.abs_diff(bytes) >= REPORT_BYTES
+        let causes = Cause::ALL.map(|cause| (cause, cause.take())).into();
+        let count = self.meter.record(reading, &causes, Timestamp::now());
+        self.to.monthly_bytes.send_replace(Some(count.bytes));
+
+        let is_due = self.reported.as_ref().is_none_or(|(at, reported)| {
+            at.elapsed() >= REPORT_INTERVAL
+                || count.month != reported.month
+                || count.bytes.abs_diff(reported.bytes) >= REPORT_BYTES
         });
         if is_due {
-            let patch = Patch::Merge(json!({"metadata": {"annotations": count.annotations()}}));
-            self.client
-                .patch::<Lease>(Some(NAMESPACE), &self.node, &patch)
-                .await?;
-            self.reported = Some((Instant::now(), count.bytes));
+            let mut annotations = json!(count.annotations());
+            annotations[ALLOWANCE] = json!(self.to.allowance.map(|bytes| bytes.to_string()));
+            let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
+            client.patch::<Lease>(Some(NAMESPACE), node, &patch).await?;
+            self.reported = Some((Instant::now(), count.clone()));
         }
         Ok(())
     }
 }
 
 /// Counts and reports until shutdown.
-pub async fn run(client: Client, node: String, shutdown: Shutdown) {
+pub async fn run(to: Destinations, shutdown: Shutdown) {
     let mut reporter = Reporter {
-        client,
-        node,
-        count: None,
+        to,
+        meter: Meter::default(),
         reported: None,
     };
     let polling = async {
@@ -221,27 +302,68 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    /// Records a reading, and one byte of heartbeats.
+    fn record(meter: &mut Meter, [boot_id, interface, month]: [&str; 3], counter: u64) -> Traffic {
+        let reading = Reading {
+            boot_id: boot_id.into(),
+            interface: interface.into(),
+            counter,
+        };
+        let now = format!("{month}-15T00:00:00Z").parse().unwrap();
+        let causes = BTreeMap::from([(Cause::Heartbeats, 1)]);
+        meter.record(reading, &causes, now).clone()
+    }
+
     #[test]
     fn the_count_continues_over_reboots_and_starts_again_each_month() {
         let mut count = None;
         for (boot_id, interface, counter, month, expected) in [
-            ("a", "eth0", 9000, "2026-11", 0),
-            ("a", "eth0", 9100, "2026-11", 100),
-            ("b", "eth0", 20, "1970-01", 120),
-            ("b", "ppp0", 5000, "2026-11", 120),
-            ("b", "ppp0", 3, "2026-11", 123),
-            ("b", "ppp0", 10, "2026-12", 7),
+            ("a", "eth0", 9000, "2026-11", [0, 0]),
+            ("a", "eth0", 9100, "2026-11", [100, 1]),
+            ("b", "eth0", 20, "1970-01", [120, 2]),
+            ("b", "ppp0", 5000, "2026-11", [120, 3]),
+            ("b", "ppp0", 3, "2026-11", [123, 4]),
+            ("b", "ppp0", 10, "2026-12", [7, 1]),
         ] {
-            let reading = Reading {
-                boot_id: boot_id.into(),
-                interface: interface.into(),
-                counter,
+            let mut meter = Meter {
+                count,
+                ..Meter::default()
             };
-            let next = Traffic::next(count.as_ref(), reading, month.into());
-            assert_eq!(next.bytes, expected, "at {counter}");
+            let next = record(&mut meter, [boot_id, interface, month], counter);
+            let found = [next.bytes, next.causes[&Cause::Heartbeats]];
+            assert_eq!(found, expected, "at {counter}");
             let lease = json!({"metadata": {"annotations": next.annotations()}});
             count = Traffic::of(&serde_json::from_value(lease).unwrap());
             assert_eq!(count, Some(next));
+        }
+    }
+
+    #[test]
+    fn a_jump_of_the_clock_neither_freezes_the_month_nor_loses_its_count() {
+        // Each poll adds one byte. The first month is that of a stored count of 100.
+        let then = |first: &'static str, month: &'static str, polls: usize| {
+            [vec![first], vec![month; polls]].concat()
+        };
+        for (months, expected) in [
+            (vec!["2026-11", "2031-01", "2026-11"], ("2026-11", 102)),
+            (
+                vec!["2026-11", "2031-01", "2026-11", "2026-12"],
+                ("2026-12", 1),
+            ),
+            (
+                vec!["2026-12", "2026-11", "2026-11", "2026-12"],
+                ("2026-12", 103),
+            ),
+            (then("2031-01", "2026-11", 5), ("2026-11", 105)),
+            (then("2026-11", "1970-01", 9), ("2026-11", 109)),
+        ] {
+            let mut meter = Meter::default();
+            record(&mut meter, ["a", "eth0", months[0]], 0);
+            let mut count = record(&mut meter, ["a", "eth0", months[0]], 100);
+            for (month, counter) in months[1..].iter().zip(101..) {
+                count = record(&mut meter, ["a", "eth0", month], counter);
+            }
+            assert_eq!((count.month.as_str(), count.bytes), expected, "{months:?}");
         }
     }
 

@@ -17,7 +17,8 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{MethodRouter, any, get, post};
 use axum::{Extension, Router};
-use http::{StatusCode, Uri};
+use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH};
+use http::{HeaderValue, StatusCode, Uri};
 use k8s_openapi::api::core::v1::Pod;
 use sampan_net::Peer;
 use serde::Deserialize;
@@ -57,6 +58,7 @@ fn routes() -> Vec<Route<Arc<ServerContext>>> {
     };
     // Without a handler of its own, HEAD would start a session like GET.
     let stream = || axum::routing::head(method_not_allowed);
+    let gzip = || middleware::from_fn(compress);
     vec![
         ("/healthz", NOTHING, get(healthz)),
         ("/healthz", CHECK, get(healthz)),
@@ -72,10 +74,18 @@ fn routes() -> Vec<Route<Arc<ServerContext>>> {
             stream().get(port_forward).post(port_forward),
         ),
         ("/run", CONTAINER, post(run)),
-        ("/stats/summary", NOTHING, get(summary)),
-        ("/metrics", NOTHING, get(own_metrics)),
-        ("/metrics/resource", NOTHING, get(resource_metrics)),
-        ("/metrics/cadvisor", NOTHING, get(cadvisor_metrics)),
+        ("/stats/summary", NOTHING, get(summary).layer(gzip())),
+        ("/metrics", NOTHING, get(own_metrics).layer(gzip())),
+        (
+            "/metrics/resource",
+            NOTHING,
+            get(resource_metrics).layer(gzip()),
+        ),
+        (
+            "/metrics/cadvisor",
+            NOTHING,
+            get(cadvisor_metrics).layer(gzip()),
+        ),
         ("/metrics/slis", NOTHING, get(sli_metrics)),
         (
             "/metrics/probes",
@@ -139,6 +149,29 @@ async fn authorize(
         .check(&peer, &parts.headers, &parts.method, parts.uri.path())
         .await?;
     Ok(next.run(Request::from_parts(parts, body)).await)
+}
+
+/// Compresses a whole response for a client that accepts gzip. Metrics shrink to a tenth.
+async fn compress(request: Request, next: Next) -> Result<Response, HttpError> {
+    let accepted = request.headers().get(ACCEPT_ENCODING);
+    let accepted = accepted
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    let accepts_gzip = accepted.split(',').any(|coding| coding.trim() == "gzip");
+    let response = next.run(request).await;
+    if !accepts_gzip || !response.status().is_success() {
+        return Ok(response);
+    }
+
+    let failed = |error: String| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error);
+    let (mut head, body) = response.into_parts();
+    let body = axum::body::to_bytes(body, usize::MAX).await;
+    let body = body.map_err(|error| failed(error.to_string()))?;
+    let body = sampan_client::https::compress(&body).map_err(|error| failed(error.to_string()))?;
+    head.headers.remove(CONTENT_LENGTH);
+    head.headers
+        .insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    Ok(Response::from_parts(head, body.into()))
 }
 
 async fn method_not_allowed() -> HttpError {

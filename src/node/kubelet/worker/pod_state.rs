@@ -11,6 +11,7 @@ use crate::plan::{InFlightWork, Observed, ProbeState, StartFailure, Verdict, cra
 use crate::pod::{self, WatchedVersion};
 use crate::probes::ProbeKind;
 use crate::state::{ContainerRun, RunState};
+use crate::status::CrashLoopDelay;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::Value;
@@ -29,6 +30,7 @@ pub(super) struct WorkerState {
     pub watched: WatchedVersion,
     pub is_reporting: bool,
     pub report_failures: u32,
+    pub crash_loop_delay: CrashLoopDelay,
     pub observer: Observer,
     pub runtime_name: String,
     /// Passed to the observer.

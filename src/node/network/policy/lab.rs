@@ -111,6 +111,7 @@ impl<'a> Cluster<'a> {
             node_name: "here".to_owned(),
             families: self.lab.settings.families(),
             cluster_dns: vec![CLUSTER_DNS.parse().unwrap()],
+            is_metered: true,
         };
         let (enforcer, client, journal) = (
             self.enforcer.clone(),

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::model::{self, Model, Namespaced, PodFacts, Policy};
 use super::render::render;
-use super::{Admission, Enforcer, Settings, TABLE_NAME};
+use super::{Admission, Enforcer, Sandbox, Settings, TABLE_NAME};
 use crate::Error;
 use crate::plan::NodeFacts;
 use crate::tables::Tables;
@@ -66,6 +66,7 @@ impl Enforcer {
         drop(sandboxes.wait_for(Option::is_some).await);
         let (mut catching_up, mut admitted) = (JoinSet::new(), Vec::new());
         let mut monitor = None;
+        let mut follows_peers = false;
         let (mut failures, mut verify_at) = (0, None);
         loop {
             informers.synced().await;
@@ -76,12 +77,19 @@ impl Enforcer {
                 let (current, sandboxes) =
                     (changes.borrow_and_update(), sandboxes.borrow_and_update());
                 let is_needed = !current.policies.is_empty();
-                // A cluster without policies does not pay for a watch on all Pods.
                 if is_needed && monitor.is_none() {
-                    drop((current, sandboxes));
-                    follow_peers(informers, &model);
                     let opened = Monitor::open(Protocol::Netfilter, &[Group::Nftables]);
                     monitor = Some(opened.map_err(crate::apply::Error::from)?);
+                }
+                // A cluster without policies does not pay for a watch on all Pods.
+                let has_policy =
+                    |sandbox: &Sandbox| current.policies.contains_key(&*sandbox.pod.namespace);
+                let needs_peers = is_needed
+                    && (!settings.is_metered || sandboxes.iter().flatten().any(has_policy));
+                if needs_peers && !follows_peers {
+                    drop((current, sandboxes));
+                    follow_peers(informers, &model);
+                    follows_peers = true;
                     continue;
                 }
                 let sandboxes = sandboxes.as_deref().unwrap_or_default();

@@ -37,6 +37,12 @@ impl Certificates {
         self.covering.specific(host).next().is_some()
     }
 
+    /// The first certificate that is valid for the host, whichever routes name others. The issuer's come first.
+    pub(crate) fn covering(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+        let first = self.covering.specific(host).next()?;
+        Some(Arc::clone(&first.key))
+    }
+
     pub(crate) fn select(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         let named = || self.named.specific(host);
         let fitting = named()

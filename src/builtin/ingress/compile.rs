@@ -23,6 +23,7 @@ use crate::{settings, sources, traefik};
 
 /// In this order: settings before routes, and the first route with a claim keeps it.
 const SOURCES: &[fn(&mut Compiler<'_>)] = &[
+    crate::reservation::compile,
     settings::compile,
     crate::hosts::compile_shared,
     traefik::chart::compile,
@@ -139,6 +140,8 @@ pub(crate) fn version(secret: &Secret) -> String {
 
 impl Compiler<'_> {
     pub(crate) fn begin(&mut self, source: Source) {
+        let withheld = self.out.table.reservation.withheld_from(&source);
+        self.out.hosts.withheld = withheld.map(str::to_owned);
         self.namespace.clone_from(&source.key.namespace);
         self.source = source;
     }
@@ -202,6 +205,9 @@ impl Compiler<'_> {
         self.out.hosts.announce(hosts, None);
         let route = Arc::new(route);
         for host in hosts {
+            if self.is_reserved(host, &route) {
+                continue;
+            }
             if let Some(other) = self
                 .out
                 .table

@@ -33,7 +33,7 @@ use crate::problem::Finding;
 use crate::secrets::Secrets;
 use crate::sources::gateway::Report;
 use crate::watches::{LoadResult, Watches};
-use crate::{PORTS_ANNOTATION, class, sources, traefik};
+use crate::{PORTS_ANNOTATION, class, reservation, sources, traefik};
 
 /// What gives LoadBalancer Services their addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,6 +122,7 @@ impl Reconcile for Controller {
         let plan = grants::plan(&compiled, &claims, &all);
         let (requested, refused) = requests::admit(&compiled.hosts.requests, &claims);
         let Compiled {
+            table,
             retained,
             served,
             mut findings,
@@ -200,6 +201,10 @@ impl Reconcile for Controller {
             false => Ok(()),
         };
         let mut result = granted.and(pooled.map(drop)).and(published).and(reported);
+        if snapshot.is_complete {
+            result =
+                result.and(reservation::update(&table, &snapshot.ingresses, &api.client).await);
+        }
         let of_nodes = addresses_of(&serving);
         for ingress in &snapshot.ingresses {
             let key = ObjectKey::of(&ingress.metadata);

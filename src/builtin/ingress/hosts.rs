@@ -34,6 +34,8 @@ pub(crate) struct Hosts {
     pub(crate) settings: IssuerSettings,
     pub(crate) requests: BTreeSet<Request>,
     pub(crate) local: LocalHosts,
+    /// The reserved host, if the object that is being compiled may not have it.
+    pub(crate) withheld: Option<String>,
     is_mdns_off: bool,
     /// By the `NAMESPACE/NAME` of a Secret that stays missing: the shared one that serves its hosts.
     replacements: HashMap<String, String>,
@@ -44,7 +46,9 @@ impl Hosts {
     pub(crate) fn announce(&mut self, hosts: &[String], service: Option<&ObjectKey>) {
         let is_local = |host: &&String| host.ends_with(".local") && is_host(host);
         for host in hosts.iter().filter(is_local).filter(|_| !self.is_mdns_off) {
-            self.local.entry(host.clone()).or_insert(service.cloned());
+            if self.withheld.as_ref() != Some(host) {
+                self.local.entry(host.clone()).or_insert(service.cloned());
+            }
         }
     }
 }
@@ -190,6 +194,13 @@ impl Compiler<'_> {
         }
         let hosts = hosts.iter().map(|host| host.to_ascii_lowercase());
         let hosts = hosts.filter(|host| is_host(host.strip_prefix("*.").unwrap_or(host)));
+        let mut hosts = Vec::from_iter(hosts);
+        let asked = hosts.len();
+        hosts.retain(|host| self.out.hosts.withheld.as_ref() != Some(host));
+        // Without hosts, it would ask for a default certificate.
+        if hosts.is_empty() && asked > 0 {
+            return;
+        }
         self.out.hosts.requests.insert(Request {
             route: RouteReference {
                 api_version: self.source.api_version.to_owned(),
@@ -198,7 +209,7 @@ impl Compiler<'_> {
                 name: self.source.key.name.clone(),
                 uid: self.source.uid.clone(),
             },
-            hosts: hosts.collect(),
+            hosts: hosts.into_iter().collect(),
             secret: secret.map(|key| (key.namespace, key.name)),
             asks_cert_manager: false,
         });

@@ -37,6 +37,7 @@ mod ports;
 mod problem;
 mod proxy;
 mod ranges;
+pub mod reservation;
 mod routes;
 mod secrets;
 mod settings;

@@ -91,6 +91,25 @@ impl Matcher {
         }
     }
 
+    /// Whether it matches the requests for a host; `None` if that depends on more than the host.
+    pub(crate) fn matches_host(&self, host: &str) -> Option<bool> {
+        let combine = |parts: &[Self], decisive: bool| {
+            let results = Vec::from_iter(parts.iter().map(|part| part.matches_host(host)));
+            if results.contains(&Some(decisive)) {
+                return Some(decisive);
+            }
+            (!results.contains(&None)).then_some(!decisive)
+        };
+        match self {
+            Self::Host(name) => Some(is_host(name, host)),
+            Self::HostPattern(pattern) => Some(pattern.is_match(host.as_bytes())),
+            Self::All(parts) => combine(parts, false),
+            Self::Any(parts) => combine(parts, true),
+            Self::Not(inner) => inner.matches_host(host).map(|matches| !matches),
+            _ => None,
+        }
+    }
+
     /// The ranges of `ClientIP` under a negation.
     pub(crate) fn negated_ranges(&self, is_negated: bool) -> Vec<Ranges> {
         match self {

@@ -89,6 +89,13 @@ pub enum Problem {
     Conflict(String, Box<Source>),
     #[error("{0} gets no requests: {1} takes all of them with a higher priority")]
     Shadowed(String, Box<Source>),
+    #[error("the host {0} is reserved for the dashboard: choose another")]
+    ReservedHost(String),
+    /// The dashboard's host, and a route that had it before it was reserved.
+    #[error(
+        "{1} also serves the dashboard's host {0}, and can get the logins of paired devices: give it another host, or run `sampan dashboard enable --host NAME`"
+    )]
+    SharedHost(String, String),
     #[error("tls names the host {0}, which no rule has, and leaves out {1}")]
     TlsHost(String, String),
     #[error("path {0:?} matches only a literal *; leave it out, as the path is a prefix")]
@@ -116,7 +123,10 @@ impl Problem {
 
     /// Whether another route takes requests that this one claims.
     pub(crate) fn is_conflict(&self) -> bool {
-        matches!(self.cause(), Self::Conflict(..) | Self::Shadowed(..))
+        matches!(
+            self.cause(),
+            Self::Conflict(..) | Self::Shadowed(..) | Self::ReservedHost(_)
+        )
     }
 
     /// Without the objects that lead to it.
@@ -143,7 +153,10 @@ impl Finding {
             Problem::NoSecret(_) | Problem::Loading(_) | Problem::Secret(..) => "InvalidSecret",
             Problem::NoService(_) | Problem::NoPort(..) | Problem::Backend(..) => "InvalidBackend",
             Problem::Path(_) | Problem::LiteralStar(_) => "InvalidPath",
-            Problem::Conflict(..) | Problem::Shadowed(..) => "RouteConflict",
+            Problem::Conflict(..)
+            | Problem::Shadowed(..)
+            | Problem::ReservedHost(_)
+            | Problem::SharedHost(..) => "RouteConflict",
             Problem::Ignored(_) => "IgnoredSetting",
             Problem::TlsHost(..) => "InvalidSpec",
             _ if self.source.kind == "Ingress" => "InvalidAnnotation",

@@ -12,6 +12,7 @@ use crate::metrics::IngressMetrics;
 use crate::problem::Source;
 use crate::proxy::call::{Call, TrustedProxies};
 use crate::proxy::upstream::Backends;
+use crate::reservation::Reservation;
 use crate::virtual_hosts::VirtualHosts;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,7 +126,7 @@ impl Route {
     }
 
     /// `self` is of a less specific host than `other`.
-    fn beats(&self, other: &Self) -> bool {
+    pub(crate) fn beats(&self, other: &Self) -> bool {
         let is_by_host = self.is_host_first
             && other.is_host_first
             && self.precedence.tier == other.precedence.tier;
@@ -182,6 +183,7 @@ pub(crate) struct Table {
     pub(crate) virtual_hosts: VirtualHosts,
     pub(crate) certificates: Certificates,
     pub(crate) trusted: TrustedProxies,
+    pub(crate) reservation: Reservation,
     /// Served even if no route uses them, like the standard ports.
     pub(crate) reserved: BTreeSet<Listener>,
     /// TCP ports that may have routes both with and without TLS.
@@ -297,6 +299,30 @@ impl Table {
         }
     }
 
+    /// The routes that are listed for `host`, each with the name or the wildcard that it is listed under.
+    pub(crate) fn routes_of<'a>(
+        &'a self,
+        listener: Listener,
+        host: &'a str,
+    ) -> Vec<(&'a str, &'a Arc<Route>)> {
+        let Some(hosts) = self.routes.get(&listener) else {
+            return Vec::new();
+        };
+        let wildcard = host
+            .find('.')
+            .and_then(|dot| hosts.wildcards.get(&host[dot..]));
+        let lists = [
+            (host, hosts.names.get(host)),
+            ("*", wildcard),
+            ("", hosts.any.as_ref()),
+        ];
+        let mut all = Vec::new();
+        for (pattern, routes) in lists {
+            all.extend(routes.into_iter().flatten().map(|route| (pattern, route)));
+        }
+        all
+    }
+
     /// `path` comes from [`crate::path::normalize`].
     pub(crate) fn find(&self, call: &Call<'_>, path: &[u8]) -> Option<&Arc<Route>> {
         let hosts = self.routes.get(&call.peer.listener)?;
@@ -304,6 +330,7 @@ impl Table {
         for routes in hosts.specific(&call.host).chain(&hosts.any) {
             let mut better = routes
                 .iter()
+                .filter(|route| self.reservation.admits(route, &call.host))
                 .filter(|route| best.is_none_or(|best| route.beats(best)));
             best = better
                 .find(|route| route.matcher.matches(call, path))

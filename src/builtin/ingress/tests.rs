@@ -15,6 +15,7 @@ mod hosts;
 mod limits;
 mod logins;
 mod node_view;
+mod reservation;
 mod routing;
 mod streams;
 mod traffic;

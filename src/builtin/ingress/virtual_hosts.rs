@@ -122,6 +122,15 @@ impl VirtualHosts {
         hosts.find(|one| covers(&one.hostname, host))
     }
 
+    /// The routes that can get requests or TLS connections for `host`, each with its hostname.
+    pub(crate) fn routes_of(&self, listener: Listener, host: &str) -> Vec<(&str, &Arc<Route>)> {
+        let found = self.get(listener, host);
+        let found = found.filter(|found| ![Mode::Tcp, Mode::Udp].contains(&found.mode));
+        let routes = found.into_iter().flat_map(|found| &found.routes);
+        let fitting = routes.filter(|(hostname, ..)| covers(hostname, host));
+        Vec::from_iter(fitting.map(|(hostname, _, route)| (hostname.as_str(), route)))
+    }
+
     /// Whether some connections are not HTTP. With TLS, the server name must then be known before the handshake begins.
     pub(crate) fn has_streams(&self, listener: Listener) -> bool {
         let mut hosts = self.0.get(&listener).into_iter().flatten();
@@ -147,6 +156,7 @@ impl Table {
         };
         let found = host
             .routes_of(&call.host)
+            .filter(|(_, route)| self.reservation.admits(route, &call.host))
             .find(|(_, route)| host.mode == Mode::Http && route.matcher.matches(call, path));
         let wins = |other: &&Arc<Route>| {
             found.is_none_or(|(level, _)| {
@@ -185,7 +195,8 @@ impl Table {
         if host.mode == Mode::Http {
             return http;
         }
-        let mut routes = host.routes_of(name);
+        let routes = host.routes_of(name);
+        let mut routes = routes.filter(|(_, route)| self.reservation.admits(route, name));
         match routes.find(|(_, route)| route.matcher.matches_stream(name, client)) {
             Some((level, route)) if level.max(1) > self.host_level(listener, name, |_| true) => {
                 route
@@ -197,6 +208,11 @@ impl Table {
     }
 
     pub(crate) fn certificate(&self, listener: Listener, name: &str) -> Option<Arc<CertifiedKey>> {
+        if self.reservation.is_exclusive(name)
+            && let Some(key) = self.certificates.covering(name)
+        {
+            return Some(key);
+        }
         let Some(host) = self.virtual_hosts.get(listener, name) else {
             return self.certificates.select(name);
         };

@@ -278,7 +278,9 @@ impl Watches {
         else {
             return LoadResult::Waiting;
         };
-        custom.extend(self.streams(api).unwrap_or_default());
+        let streams = self.streams(api);
+        let has_streams = streams.is_some();
+        custom.extend(streams.unwrap_or_default());
         let newer = match has_gateways {
             true => self.newer_gateway_lists(api),
             false => Some(Lists::new()),
@@ -290,6 +292,7 @@ impl Watches {
             classes: classes.list(None),
             custom,
             has_policies,
+            is_complete: has_policies && has_streams,
             settings: settings.list(None).pop(),
             issued,
             services,
@@ -307,6 +310,8 @@ pub(crate) struct Snapshot {
     pub(crate) classes: Vec<Arc<IngressClass>>,
     custom: Lists,
     pub(crate) has_policies: bool,
+    /// No list of routes is still to come.
+    pub(crate) is_complete: bool,
     settings: Option<Arc<ConfigMap>>,
     issued: Option<Arc<ConfigMap>>,
     pub(crate) services: Lister<Service>,

@@ -137,6 +137,8 @@ pub(super) const CONTROLLER: Component = Component {
             rules: &[
                 "create,patch,delete,get - services",
                 "list,watch,create,patch discovery.k8s.io endpointslices",
+                // For the list of routes that share the dashboard's host.
+                "patch networking.k8s.io ingresses sampan-dashboard",
                 // For the issuer.
                 "create,patch - configmaps sampan-certificates",
             ],

@@ -225,6 +225,9 @@ fn add(
         out.hosts
             .announce(hosts, out.entry_points.own_address(entry_point).as_ref());
         for host in hosts {
+            if compiler.is_reserved(host, &route) {
+                continue;
+            }
             let table = &mut compiler.out.table;
             let is_shadowed = table.host_level(*listener, host, |_| true) == 2;
             let target = table

@@ -82,7 +82,11 @@ fn compile_one(
         });
     }
     let shadowed = compiler.out.findings.iter().rfind(|found| {
-        found.source == compiler.source && matches!(found.problem, Problem::Shadowed(..))
+        found.source == compiler.source
+            && matches!(
+                found.problem,
+                Problem::Shadowed(..) | Problem::ReservedHost(_)
+            )
     });
     let attachment = Attachment {
         shadowed: shadowed.map(|found| found.problem.clone()),
@@ -184,6 +188,9 @@ fn add(
         }
         let route = Arc::new(route);
         for host in common_hosts(&listener.hostname, &rules.hostnames) {
+            if compiler.is_reserved(host, &route) {
+                continue;
+            }
             let (Some(socket), Some(target)) = (listener.socket, listener.virtual_host(compiler))
             else {
                 return;

@@ -131,6 +131,14 @@ impl Source {
         }
     }
 
+    /// Passes each object that a component reads through `redact`, before any rule sees it.
+    pub fn redacted(mut self, redact: fn(Kind, &mut Value)) -> Self {
+        if let Backend::InProcess(server) = &mut self.backend {
+            server.redact = redact;
+        }
+        self
+    }
+
     pub fn server(&self) -> &str {
         &self.server
     }

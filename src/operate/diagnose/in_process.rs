@@ -32,6 +32,7 @@ pub type ServerRoutes = Arc<dyn Fn(Query) -> BoxFuture<'static, Fact> + Send + S
 pub(crate) type Digests = Mutex<BTreeMap<Query, u64>>;
 
 pub(crate) struct InProcess {
+    pub(crate) redact: fn(Kind, &mut Value),
     client: Client,
     routes: ServerRoutes,
     pub(crate) pods: Option<Relay>,
@@ -54,6 +55,7 @@ enum Response {
 impl InProcess {
     pub(crate) fn new(client: Client, routes: ServerRoutes) -> Self {
         Self {
+            redact: |_, _| {},
             client,
             routes,
             pods: None,
@@ -79,6 +81,7 @@ impl InProcess {
         };
         let items = list.items.iter().map(|item| decode(kind, item));
         let mut items = items.collect::<Result<Vec<Value>, Failure>>()?;
+        items.iter_mut().for_each(|item| (self.redact)(kind, item));
         if matches!(query, Query::Get(..)) {
             return Ok(items.pop().unwrap_or_default());
         }

@@ -212,8 +212,8 @@ pub struct Diagnosis {
     pub is_partial: bool,
     /// The URL under diagnosis, if it is not about an object.
     pub url: Option<crate::Url>,
-    /// The cause without its [`private`] parts.
-    pub(crate) public_cause: String,
+    /// The cause without the parts that must not leave the cluster.
+    pub public_cause: String,
 }
 
 impl Diagnosis {

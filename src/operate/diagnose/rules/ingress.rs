@@ -161,7 +161,9 @@ fn rejected(reader: &Reader<'_>, kind: Kind, ingress: &Value, layer: Layer) -> O
             };
             let cause = format!("{kind} {name} is not served as written: {found}{hint}");
             let evidence = format!("the built-in ingress reports it as {}", found.reason());
-            return Ok(Some(Finding::new(layer, cause, next).with(evidence)));
+            let finding = Finding::new(layer, cause, next).with(evidence);
+            let serves = matches!(found.problem, Problem::SharedHost(..));
+            return Ok(Some(if serves { finding.warning() } else { finding }));
         }
     }
     Ok(None)

@@ -20,7 +20,17 @@ const APPS: &str = "{apiVersion: apps/v1, kind: Deployment, metadata: {name: pho
     {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: photos}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}\n---\n\
     {apiVersion: v1, kind: Service, metadata: {name: photos}, spec: {selector: {app: photos}, ports: [{port: 80, targetPort: 8080}]}}\n---\n\
     {apiVersion: apps/v1, kind: Deployment, metadata: {name: recipes}, spec: {selector: {matchLabels: {app: recipes}}, \
-    template: {metadata: {labels: {app: recipes}}, spec: {containers: [{name: app, image: IMAGE, command: ['false']}]}}}}";
+    template: {metadata: {labels: {app: recipes}}, spec: {containers: [{name: app, image: IMAGE, command: [sh, -c, 'echo $PW; exit 1'], \
+    terminationMessagePolicy: FallbackToLogsOnError, envFrom: [{secretRef: {name: db}}]}]}}}}\n---\n\
+    {apiVersion: v1, kind: Secret, metadata: {name: db}, stringData: {PW: hunter2}}\n---\n\
+    {apiVersion: v1, kind: Pod, metadata: {name: unstartable}, spec: {restartPolicy: Never, \
+    containers: [{name: app, image: IMAGE, command: ['/$(PW)'], envFrom: [{secretRef: {name: db}}]}]}}\n---\n\
+    {apiVersion: v1, kind: Pod, metadata: {name: unready}, spec: {containers: [{name: app, image: IMAGE, envFrom: [{secretRef: {name: db}}], \
+    readinessProbe: {exec: {command: [sh, -c, 'echo $PW; exit 1']}}}]}}";
+/// A route from `/NAME` of a host to the front page of the photos.
+const RIVAL: &str = "{apiVersion: traefik.io/v1alpha1, kind: IngressRoute, metadata: {name: NAME}, \
+    spec: {routes: [{match: 'Host(`HOST`) && PathPrefix(`/NAME`)', services: [{name: photos, port: 80}], middlewares: [{name: root}]}]}}\n---\n\
+    {apiVersion: traefik.io/v1alpha1, kind: Middleware, metadata: {name: root}, spec: {replacePath: {path: /}}}";
 
 #[test]
 fn a_paired_phone_sees_the_apps_until_it_is_revoked() {
@@ -42,9 +52,12 @@ fn a_paired_phone_sees_the_apps_until_it_is_revoked() {
     screenshot(&browser, "pair");
     browser.click("#pair");
     the_page_fits_a_phone(&browser);
+    failed_requests_are_unknown(&browser);
 
     links_work_once_and_expire(&lan, server, &link);
     it_reads_no_other_secret_and_changes_nothing(server);
+    no_output_of_a_container_is_shown(&lan, server);
+    only_a_route_that_had_the_host_keeps_it(&lan, server, &browser);
     if long() {
         let before = history::recorded(&nodes[0], "photos", |app| app["state"] == "up");
         nodes[0].kill();
@@ -116,11 +129,17 @@ fn status(lan: &Lan, options: &str, path: &str) -> String {
     lan.on_client(&line).unwrap_or_else(|text| text)
 }
 
+fn add_route(server: &Sampan, name: &str, host: &str) {
+    server.apply(&RIVAL.replace("NAME", name).replace("HOST", host));
+}
+
 fn enable(lan: &Lan, server: &Sampan) {
+    add_route(server, "album", "Album.local");
     for (arguments, complaint) in [
         ("pair phone", "not enabled"),
         ("enable --allow=0.0.0.0/0", "not a private address range"),
         ("enable --host=photos.local", "default/photos already has"),
+        ("enable --host=album.local", "IngressRoute default/album"),
     ] {
         let said = attempt(&mut sampan(server, &format!("dashboard {arguments}"))).unwrap_err();
         assert!(said.contains(complaint), "{said}");
@@ -167,6 +186,7 @@ fn the_page_fits_a_phone(browser: &Browser<'_>) {
         ("#apps li:has(.open) .restarts", "0"),
         ("#apps li:has(.open) .uptime", "100%"),
         ("#apps li.broken .reason", "exits with code 1"),
+        ("#totals", "Last hour"),
         ("#headline", "1 app is down"),
         ("#problems", "Deployment recipes"),
         ("#nodes", "GiB"),
@@ -178,14 +198,109 @@ fn the_page_fits_a_phone(browser: &Browser<'_>) {
         browser.evaluate("document.documentElement.scrollWidth"),
         375
     );
-    let unrecorded = "[...document.querySelectorAll('#apps li:has(.open) .days i')].slice(0, 28).map(day => day.className).join('')";
+    let unrecorded = "[...document.querySelectorAll('#apps li:has(.open) .month i')].slice(0, 28).map(day => day.className).join('')";
     assert_eq!(browser.evaluate(unrecorded), "");
     assert_eq!(browser.evaluate("document.cookie + location.hash"), "");
+    let hour =
+        "[...document.querySelectorAll('#apps li:has(.open) .hour i')].map(step => step.className)";
+    eventually("the last hour ends with uptime", || {
+        let hour = browser.evaluate(hour);
+        let is_shown = hour[0] == "" && (hour[10] == "ok" || hour[11] == "ok");
+        is_shown.then_some(()).ok_or(hour.to_string())
+    });
+    let top = |selector: &str| {
+        let top = format!("document.querySelector('{selector}').getBoundingClientRect().top");
+        browser.evaluate(&top).as_f64().unwrap()
+    };
+    assert!(top("#problems p") < 370.0 && top("#problems") < top("#apps"));
     screenshot(browser, "published");
 
     browser.click("#apps li.broken > a");
     browser.wait_for("#why .chain .broken", "container");
     screenshot(browser, "published-why");
+}
+
+/// The page gets 502, as it does from the ingress while no server responds.
+fn failed_requests_are_unknown(browser: &Browser<'_>) {
+    browser.click("#back");
+    for (failing, selector) in [("/api/apps", "#apps-error"), ("/api/", "#verdict")] {
+        browser.open(URL);
+        browser.wait_for("#headline", "1 app is down");
+        browser.evaluate(&format!(
+            "void (window.fetch = (real => (url, options) => url.startsWith('{failing}') \
+             ? Promise.resolve(new Response('', {{status: 502}})) : real(url, options))(window.fetch.bind(window)))"
+        ));
+        browser.wait_for(selector, "Unknown");
+        browser.wait_for("#headline", "The state of the apps is unknown");
+        browser.wait_for("#apps li:has(.open) .pill", "Unknown");
+    }
+    browser.wait_for("#nodes .pill", "unknown");
+    screenshot(browser, "published-unknown");
+    browser.open(URL);
+}
+
+/// Termination messages, start errors and the output of probes all hold the Secret's value.
+fn no_output_of_a_container_is_shown(lan: &Lan, server: &Sampan) {
+    let get = |path: &str| {
+        let options = format!("--resolve sampan.local:443:{ENTRY} --cacert home-ca.crt -b tablet");
+        let text = lan.on_client(&format!("curl -sf -m 60 {options} '{URL}/api/{path}'"));
+        let text = text.unwrap();
+        assert!(!text.contains("hunter2"), "{path}: {text}");
+        text
+    };
+    for (object, source, cause) in [
+        ("deployment/recipes", "pods -l app=recipes", "with code 1"),
+        ("pod/unstartable", "pod unstartable", "cannot start"),
+        (
+            "pod/unready",
+            "events --field-selector=reason=Unhealthy",
+            "fails its readiness probe",
+        ),
+    ] {
+        eventually(&format!("{object} is explained"), || {
+            let stored = attempt(&mut server.kubectl(&format!("get {source} -o json")))?;
+            let page = get(&format!("why?object={object}&namespace=default"));
+            let is_shown = stored.contains("hunter2") && page.contains(cause);
+            is_shown.then_some(()).ok_or(page + &stored)
+        });
+    }
+    assert!(get("events?namespace=default&names=unready").contains("Readiness probe failed"));
+    for path in ["overview", "events", "history", "apps", "pods?node=b"] {
+        get(path);
+    }
+}
+
+fn only_a_route_that_had_the_host_keeps_it(lan: &Lan, server: &Sampan, browser: &Browser<'_>) {
+    let is_refused = |name: &str| {
+        add_route(server, name, "SAMPAN.local");
+        let events = format!(
+            "get events --field-selector=involvedObject.name={name},reason=RouteConflict -o json"
+        );
+        eventually(&format!("the phone's node refuses {name}"), || {
+            let text = attempt(&mut server.kubectl(&events))?;
+            let is_reported =
+                text.contains("reserved for the dashboard") && text.contains("\"host\": \"b\"");
+            is_reported.then_some(()).ok_or(text)
+        });
+        status(lan, "", &format!("/{name}")) == "401"
+    };
+    assert!(is_refused("first"));
+
+    // Up to 0.4.0, the Ingress had no such annotation.
+    run(&mut server
+        .kubectl("-n kube-system annotate ingress sampan-dashboard sampan.io/host-shared-with-"));
+    browser.wait_for("#problems", "IngressRoute default/first also serves");
+    browser.wait_for("#apps li.ok", "photos");
+    assert!(is_refused("second"));
+    assert_eq!(status(lan, "", "/first"), "200");
+
+    run(&mut server.kubectl("delete ingressroute first second"));
+    eventually("the problem is over", || {
+        let text = browser
+            .evaluate("document.querySelector('#problems').innerText")
+            .to_string();
+        (!text.contains("also serves")).then_some(()).ok_or(text)
+    });
 }
 
 fn screenshot(browser: &Browser<'_>, name: &str) {

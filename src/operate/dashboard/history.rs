@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 
 const DAY: i64 = 86_400;
 const DAYS: i64 = 30;
+const HOUR: i64 = 3600;
+/// The page shows the last hour in steps of this length.
+const STEP: i64 = 300;
 const RETENTION: i64 = DAYS * DAY;
 /// A problem that returns within this time continues its entry.
 const RELAPSE_WINDOW: i64 = 600;
@@ -160,9 +163,13 @@ impl AppHistory {
             return;
         }
 
+        // A long period that reaches into the last hour would smear an outage over all of it.
+        let cost = |merged: &Period| {
+            let blurs_last_hour = merged.to > now - HOUR && merged.length() > STEP;
+            (blurs_last_hour, merged.length())
+        };
         let merges = self.periods.windows(2).map(|pair| pair[0].merged(pair[1]));
-        if let Some((index, merged)) = merges.enumerate().min_by_key(|(_, merged)| merged.length())
-        {
+        if let Some((index, merged)) = merges.enumerate().min_by_key(|(_, merged)| cost(merged)) {
             self.periods[index] = merged;
             self.periods.remove(index + 1);
         }

@@ -15,6 +15,7 @@ pub mod local;
 mod nodes;
 mod pages;
 pub mod published;
+mod redaction;
 mod session;
 mod views;
 mod volumes;

@@ -243,7 +243,7 @@ async fn hosts(State(dashboard): Shared, uri: Uri) -> Result<Response, ErrorResp
 
 async fn why(State(dashboard): Shared, uri: Uri) -> Result<Response, ErrorResponse> {
     let subject = Parameters::of(&uri).subject()?;
-    Ok(json(&views::why(&dashboard.source, &subject).await))
+    Ok(json(&views::why(&dashboard, &subject).await))
 }
 
 async fn events(State(dashboard): Shared, uri: Uri) -> Result<Response, ErrorResponse> {

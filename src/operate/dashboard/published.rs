@@ -14,7 +14,7 @@ pub use lan::{check_host, check_range};
 
 pub const NAMESPACE: &str = "kube-system";
 /// Of the Ingress, the Service, the ServersTransport, and the Secret with the state.
-pub const NAME: &str = "sampan-dashboard";
+pub const NAME: &str = sampan_ingress::reservation::INGRESS;
 /// The ingress's client certificate, and the CA by which it verifies the servers.
 const INGRESS_SECRET: &str = "sampan-dashboard-ingress";
 
@@ -24,7 +24,7 @@ pub enum Error {
     NotEnabled,
     #[error("the dashboard needs the built-in ingress, but the IngressClass sampan does not exist")]
     NoIngress,
-    #[error("the Ingress {0} already has the host {1}: choose another with --host")]
+    #[error("the {0} already has the host {1}: choose another with --host")]
     HostTaken(String, String),
     #[error("{0:?} is not one label under .local, such as sampan.local")]
     Host(String),

@@ -41,8 +41,15 @@ async fn problems(source: &Source, namespace: &str) -> ProblemList {
     }
 }
 
-pub(crate) async fn why(source: &Source, subject: &Subject) -> Value {
-    let diagnosis = source.why(subject).await;
+pub(crate) async fn why(dashboard: &Dashboard, subject: &Subject) -> Value {
+    let source = &dashboard.source;
+    let mut diagnosis = source.why(subject).await;
+    // The published page shows as much as a notification. Evidence quotes commands and hooks, with their passwords.
+    if dashboard.client.is_some() {
+        diagnosis.finding.cause.clone_from(&diagnosis.public_cause);
+        diagnosis.finding.evidence.clear();
+    }
+
     let path = &diagnosis.finding.path;
     let has_pods = |one: &&Subject| {
         ![Kind::Node, Kind::Ingress, Kind::PersistentVolumeClaim].contains(&one.kind)

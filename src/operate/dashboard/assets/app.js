@@ -7,6 +7,12 @@ const HISTORY_MS = 10 * 60 * 1000;
 const MAX_ROWS = 300;
 const MAX_AFFECTED = 12;
 const DAY = 86400;
+/** The last hour has this many cells, each of this many seconds. */
+const HOUR_CELLS = 12;
+const STEP = 300;
+/** A request that hangs must not leave the past on the page. Plain `sampan dashboard` also waits for its probes. */
+const TIMEOUT_MS = 120000;
+const PUBLISHED_TIMEOUT_MS = 30000;
 /** In seconds. The recorder confirms the history every two minutes, and less often while states keep changing. */
 const MAX_HISTORY_AGE = 900;
 const UNCONFIRMED = 300;
@@ -20,6 +26,8 @@ const shown = new Map();
 let overview = { problems: [], unchecked: [], apps: [] };
 let past = { apps: [], incidents: [] };
 let apps = [];
+/** Whether the last request for the apps has succeeded. */
+let areAppsKnown = false;
 let cronjobs = [];
 let pods = [];
 let machines = {};
@@ -69,12 +77,18 @@ function limited(all, item, empty) {
 }
 
 async function get(view, parameters = {}) {
-  const response = await fetch(`/api/${view}?${new URLSearchParams(scope == null ? parameters : { ...parameters, scope })}`);
+  const signal = AbortSignal.timeout(overview.published ? PUBLISHED_TIMEOUT_MS : TIMEOUT_MS);
+  const response = await fetch(`/api/${view}?${new URLSearchParams(scope == null ? parameters : { ...parameters, scope })}`, { signal });
   // This device was revoked: the reloaded page says so, and holds nothing of the cluster.
-  if (response.status === 401 && response.headers.get("Content-Type").startsWith("text/html")) location.reload();
-  if (!response.ok) throw new Error(await response.text());
+  if (response.status === 401 && response.headers.get("Content-Type")?.startsWith("text/html")) location.reload();
+  if (!response.ok) throw new Error((await response.text()).trim() || `status ${response.status}`);
   return response.json();
 }
+
+/** What stands in place of the response to a request that has failed. */
+const unknown = (error) => `Unknown: ${error instanceof TypeError ? "no connection" : error.message}`;
+
+const drawUnknown = (id, error) => draw(id, unknown(error), () => element("li", {}, muted(unknown(error))));
 
 const problemOf = (object) => overview.problems.find(({ affects }) => affects.some((affected) => isSame(affected, object)));
 const severityClass = ({ severity }) => (severity === "critical" ? "broken" : "unseen");
@@ -128,13 +142,13 @@ function uptime(days) {
   return down ? `${(Math.floor((10000 * (up + degraded)) / (up + degraded + down)) / 100).toFixed(2)}%` : "100%";
 }
 
-/** Each day has the colour of its worst state, as high as the share of it that was recorded. */
-function dayCell([up, degraded, down, stopped] = [0, 0, 0, 0], start) {
+/** Each span of time has the colour of its worst state, as high as the share of it that was recorded. */
+function timeCell([up, degraded, down, stopped] = [0, 0, 0, 0], start, length, label) {
   const known = up + degraded + down + stopped;
-  const isToday = past.now - start < DAY;
-  const missing = (isToday ? past.now - start : DAY) - known;
-  // Today's last minutes are always unconfirmed.
-  const isWhole = known > 0 && missing < (isToday ? UNCONFIRMED : 60);
+  const isLast = past.now - start <= length;
+  const missing = (isLast ? past.now - start : length) - known;
+  // The last minutes are always unconfirmed.
+  const isWhole = known > 0 && missing < (isLast ? UNCONFIRMED : 60);
   const height = isWhole ? 100 : known && Math.round(Math.min(90, Math.max(25, (100 * known) / (known + missing))));
 
   const parts = Object.entries({ up, degraded, down, stopped, "not recorded": !isWhole && known && missing });
@@ -143,27 +157,38 @@ function dayCell([up, degraded, down, stopped] = [0, 0, 0, 0], start) {
     state: down ? "broken" : degraded ? "unseen" : "ok",
     running: known > stopped ? Math.max(25, Math.round(height * (1 - stopped / known))) : 0,
     height,
-    title: dotted(start && date(start + DAY / 2), ...times, !known && "not recorded"),
+    title: dotted(label, ...times, !known && "not recorded"),
   };
 }
 
-function uptimeBar({ cells, uptime }) {
+function uptimeBars({ days, hour, uptime, hourUptime }, ...captions) {
   const cell = ({ state, running, height, title }) => {
     const node = element("i", { class: running && state, title });
     node.style.setProperty("--running", `${running}%`);
     node.style.setProperty("--recorded", `${height}%`);
     return node;
   };
-  return element("div", { class: "days", role: "img", "aria-label": uptime ? `${uptime} up in the last 30 days` : "No uptime recorded" }, cells.map(cell));
+  const bar = (name, cells, share, period) =>
+    element("div", { class: `days ${name}`, role: "img", "aria-label": `${share ? `${share} up` : "No uptime recorded"} in the last ${period}` }, cells.map(cell));
+  return element("div", { class: "periods" }, bar("month", days, uptime, "30 days"), bar("hour", hour, hourUptime, "hour"), captions);
 }
 
 /** An app with all that its row shows, so that equal descriptions need no redrawing. */
 function describeApp(app) {
-  const days = past.apps.find(({ object }) => isSame(object, app))?.days ?? [];
-  const cells = Array.from({ length: 30 }, (_, index) => dayCell(days[index], past.firstDay + index * DAY));
+  const record = past.apps.find(({ object }) => isSame(object, app)) ?? { days: [], hour: [] };
+  const days = Array.from({ length: 30 }, (_, index) => {
+    const start = past.firstDay + index * DAY;
+    return timeCell(record.days[index], start, DAY, start && date(start + DAY / 2));
+  });
+  // A server of an earlier release sends no hour.
+  const hour = Array.from({ length: HOUR_CELLS }, (_, index) => {
+    const before = (HOUR_CELLS - index) * STEP;
+    return timeCell(record.hour?.[index], past.now - before, STEP, `${before / 60} min ago`);
+  });
   const { memory, disk, backup } = app;
   return {
-    ...app, ...verdictOf(app), cells, uptime: uptime(days), memory: memory && size(memory), backup: backup && backupState(backup),
+    ...app, ...(areAppsKnown ? verdictOf(app) : { state: "unknown" }), days, hour, uptime: uptime(record.days), hourUptime: uptime(record.hour ?? []),
+    memory: memory && size(memory), backup: backup && backupState(backup),
     disk: disk?.capacity && (disk.used == null ? ["", size(disk.capacity), "claimed"] : ["", size(disk.used), `of ${size(disk.capacity)}`]),
   };
 }
@@ -182,7 +207,7 @@ function appRow(app) {
     element("div", { class: "about" },
       link && element("a", { class: "open", href: link, target: "_blank", rel: "noreferrer" }, link.replace(/^https?:\/\/|\/$/g, "")),
       element("span", { class: "muted version", title: image }, program === name ? version : `${program} ${version}`)),
-    uptimeBar(app), span("uptime", app.uptime || "–"),
+    uptimeBars(app), span("uptime", app.uptime || "–"),
     element("div", { class: "facts" },
       fact("restarts", ["", restarts == null ? "" : `${restarts}`, restarts === 1 ? "restart" : "restarts"]),
       fact("memory", ["", app.memory, "memory"]), fact("storage", app.disk || ["", "", "disk"]), fact("backup", app.backup || ["", "", "backup"])),
@@ -196,27 +221,29 @@ function drawSummary(all) {
   const are = (number, state) => `${counted(number, "app")} ${number === 1 ? "is" : "are"} ${state}`;
   const worst = ["down", "degraded", "starting", "unknown"].find(count);
   const isAll = count("up") === all.length && all.length > 1;
-  const [state, text] = !overview.complete ? ["skipped", "The state of the apps is unknown"]
+  const isKnown = overview.complete && areAppsKnown;
+  const [state, text] = !isKnown ? ["skipped", "The state of the apps is unknown"]
     : worst ? [APP_STATES[worst], are(count(worst), worst)]
     : count("up") ? ["ok", (isAll ? "All " : "") + are(count("up"), "up")] : ["skipped", "No app is running"];
   const others = overview.problems.length;
   const names = all.filter((app) => app.state === worst).map((app) => app.name);
-  const note = worst && overview.complete ? names.slice(0, 4).join(", ") + (names.length > 4 ? ` and ${names.length - 4} more` : "")
+  const note = !isKnown ? "" : worst ? names.slice(0, 4).join(", ") + (names.length > 4 ? ` and ${names.length - 4} more` : "")
     : others ? `${counted(others, "problem")} to look at`
     : past.incidents.length ? `The last problem ended ${age(past.incidents[0].to)}` : "";
   draw("headline", [state, text, note], () => [
     element("b", { class: state, "aria-hidden": "true" }, { ok: "✓", skipped: "?" }[state] ?? "!"), element("div", {}, element("strong", {}, text), muted(note))]);
 
   const recorded = past.apps.filter(({ object }) => all.some((app) => isSame(app, object)));
-  const totals = [["Up", count("up"), "ok"], ["Degraded", count("degraded"), "unseen"], ["Down", count("down"), "broken"],
-    ["30-day uptime", uptime(recorded.flatMap(({ days }) => days)) || "–"]];
+  const totals = [["Up", count("up"), "ok"], ["Degraded", count("degraded"), "unseen"], ["Down", count("down"), "broken"]]
+    .map(([label, value, state]) => (isKnown ? [label, value, state] : [label, "?"]));
+  totals.push(["Last hour", uptime(recorded.flatMap(({ hour }) => hour ?? [])) || "–"], ["30 days", uptime(recorded.flatMap(({ days }) => days)) || "–"]);
   draw("totals", totals, () => totals.map(([label, value, state]) => figure(label, value, value && state)));
 }
 
 /** The chosen app's own figures, above its diagnosis. */
 function drawApp(app) {
   draw("app", app ?? null, () => app && [
-    uptimeBar(app), line(span("muted", "30 days ago"), span("muted end", "today")),
+    uptimeBars(app, line(span("muted", "30 days ago"), span("muted end", "today")), line(span("muted", "last hour"))),
     element("dl", { class: "figures" },
       figure(`${app.ready} of ${app.desired} ready`, app.state, `state ${APP_STATES[app.state]}`), figure("Uptime", app.uptime || "–"), figure("Restarts", app.restarts ?? "–"),
       figure("Memory", app.memory || "–"), app.disk && figure(`Disk, ${app.disk[2]}`, app.disk[1]), app.backup && figure("Backup", app.backup[1], app.backup[0])),
@@ -232,21 +259,22 @@ function drawApps() {
   const matches = ({ namespace, name, image, link, state }) => words.every((word) => `${namespace} ${name} ${image} ${link ?? ""} ${state}`.toLowerCase().includes(word));
   const rank = (app) => Object.keys(APP_STATES).indexOf(app.state);
   const rows = all.filter(matches).sort((app, other) => rank(app) - rank(other));
-  draw("apps", [rows, chosen()], () => limited(rows, appRow, "No apps"));
+  draw("apps", [rows, chosen(), areAppsKnown], () => limited(rows, appRow, areAppsKnown && "No apps"));
 }
 
 async function refreshApps() {
   const requested = scope;
   const all = await get("apps").catch((error) => error);
   if (requested !== scope) return;
-  $("apps-error").textContent = all instanceof Error ? `Not seen: ${all.message}` : "";
-  if (all instanceof Error) return;
-  apps = all;
+  areAppsKnown = !(all instanceof Error);
+  $("apps-error").textContent = areAppsKnown ? "" : unknown(all);
+  if (areAppsKnown) apps = all;
   drawApps();
 }
 
 function drawCronJobs() {
-  $("scheduled").hidden = !cronjobs.length;
+  $("scheduled").hidden = cronjobs.length === 0;
+  if (cronjobs instanceof Error) return drawUnknown("cronjobs", cronjobs);
   const rows = cronjobs.map((job) => ({ ...job, ...verdictOf(job), success: job.lastSuccess ? `succeeded ${age(job.lastSuccess)}` : "no success yet" }));
   rows.sort((job, other) => Boolean(other.problem) - Boolean(job.problem));
   const item = (job) => element("li", { class: APP_STATES[job.state] },
@@ -258,8 +286,7 @@ function drawCronJobs() {
 
 async function refreshCronJobs() {
   const requested = scope;
-  // The overview names what may not be read.
-  const all = await get("cronjobs").catch(() => []);
+  const all = await get("cronjobs").catch((error) => error);
   if (requested !== scope) return;
   cronjobs = all;
   drawCronJobs();
@@ -275,13 +302,12 @@ function incidentRow({ critical, cause, affects, from, to, endedUnseen }) {
 async function refreshHistory() {
   const requested = scope;
   const response = await get("history", { offset: -60 * new Date().getTimezoneOffset() }).catch((error) => error);
-  // Without a connection the whole page is marked as out of date.
-  if (requested !== scope || response instanceof TypeError) return;
-  const failure = response instanceof Error && `Not seen: ${response.message}`;
+  if (requested !== scope) return;
+  const failure = response instanceof Error && unknown(response);
   past = failure ? { apps: [], incidents: [] } : response;
 
   const { confirmed, now, incidents } = past;
-  $("recorded").textContent = failure ? "The history cannot be read" : !confirmed ? "Nothing is recorded yet"
+  $("recorded").textContent = failure ? "The history is unknown" : !confirmed ? "Nothing is recorded yet"
     : now - confirmed > MAX_HISTORY_AGE ? `Last recorded ${duration(now - confirmed)} ago` : "";
   draw("incidents", [incidents, failure], () => limited(incidents, incidentRow, failure || "None recorded in the last 30 days"));
   drawApps();
@@ -314,7 +340,7 @@ function drawNodes() {
   const card = ({ name, ready, address, version, cpu, memory, disks, pods }) => {
     const node = { kind: "Node", namespace: "", name };
     const problem = problemOf(node);
-    const [state, verdict] = !ready ? ["broken", "not ready"] : problem ? [severityClass(problem), problem.severity] : ["ok", "ready"];
+    const [state, verdict] = machines.failed ? ["skipped", "unknown"] : !ready ? ["broken", "not ready"] : problem ? [severityClass(problem), problem.severity] : ["ok", "ready"];
     return element("a", { class: state, href: linkTo(node) },
       line(span("dot"), element("strong", {}, name), span("muted", address), span("pill end", verdict)),
       element("div", { class: "graphs" },
@@ -323,7 +349,7 @@ function drawNodes() {
       disks.map(disk),
       element("p", { class: "muted facts" }, dotted(pods == null ? !overview.published && "Pods and disks not seen" : counted(pods, "Pod"), version)));
   };
-  const problem = machines.error && muted(`Not seen: ${machines.error}`);
+  const problem = machines.error && muted(machines.failed ? machines.error : `Not seen: ${machines.error}`);
   draw("nodes", [machines, overview.problems, overview.published], () => [...(machines.nodes ?? []).map(card), problem]);
 }
 
@@ -338,9 +364,10 @@ function drawMembers(members) {
 
 async function refreshCertificates() {
   const requested = scope;
-  const hosts = await get("certificates");
+  const hosts = await get("certificates").catch((error) => error);
   if (requested !== scope) return;
-  $("tls").hidden = !hosts.length;
+  $("tls").hidden = hosts.length === 0;
+  if (hosts instanceof Error) return drawUnknown("certificates", hosts);
   draw("certificates", [hosts, new Date().getHours()], () => limited(hosts, ({ host, issuer, state, failed, notAfter, message, routes }) => {
     const until = notAfter && (notAfter > Date.now() / 1000 ? `expires in ${duration(notAfter - Date.now() / 1000)}` : `expired ${age(notAfter)}`);
     const route = routes.find((one) => ["Ingress", "Gateway", "HTTPRoute", "GRPCRoute"].includes(one.kind));
@@ -375,7 +402,7 @@ async function refreshPods(object) {
   const node = kind === "Node" && machines.nodes?.find((one) => one.name === name);
   if (!node) return void ($("node").hidden = true);
   const requested = scope;
-  const all = await get("pods", { node: name }).catch((error) => `Not seen: ${error.message}`);
+  const all = await get("pods", { node: name }).catch(unknown);
   if (!isChosen(object) || requested !== scope) return;
   $("node").hidden = false;
   $("system").textContent = dotted(node.version, ...node.system);
@@ -386,9 +413,11 @@ async function refreshPods(object) {
 }
 
 async function refreshNodes() {
-  machines = await get("nodes");
+  machines = await get("nodes").catch((error) => ({
+    nodes: machines.nodes, members: machines.members?.map((member) => ({ ...member, responsive: null })), failed: true, error: unknown(error),
+  }));
   const time = Date.now();
-  for (const node of machines.nodes ?? []) {
+  for (const node of (!machines.failed && machines.nodes) || []) {
     for (const resource of ["cpu", "memory"]) {
       const { used, capacity } = node[resource];
       const key = `${node.name} ${resource}`;
@@ -400,10 +429,25 @@ async function refreshNodes() {
   drawMembers(machines.members ?? []);
 }
 
+/** Takes back every verdict. The last problems stay, marked as out of date. */
+function drawFailure(error) {
+  overview = { ...overview, complete: false, apps: [] };
+  $("banner").textContent = `${unknown(error)}. What you see is out of date.`;
+  Object.assign($("verdict"), { textContent: "Unknown", className: "pill unseen" });
+  document.title = "(?) Sampan";
+  drawApps();
+  drawCronJobs();
+}
+
 async function refreshOverview() {
   const requested = scope;
-  const response = await get("overview");
+  const response = await get("overview").catch((error) => error);
   if (requested !== scope) return;
+  const hasFailed = response instanceof Error;
+  $("banner").hidden = !hasFailed;
+  document.body.classList.toggle("stale", hasFailed);
+  if (hasFailed) return drawFailure(response);
+
   overview = response;
   const namespaces = [...new Set(["", ...overview.namespaces, overview.namespace])];
   draw("scope", [namespaces, overview.namespace], () => namespaces.map((name) => new Option(name || "All namespaces", name, name === overview.namespace, name === overview.namespace)));
@@ -456,7 +500,7 @@ async function refreshEvents(object, names) {
   const events = await get("events", object ? { namespace, names } : {}).catch((error) => error);
   if (!isChosen(object)) return;
   $("events-title").textContent = object ? "Events" : "Recent events";
-  if (events instanceof Error) return draw("events", events.message, () => element("li", {}, muted(`Not seen: ${events.message}`)));
+  if (events instanceof Error) return drawUnknown("events", events);
   const item = ({ warning, reason, kind, name, count, time, message }) => element("li", { class: warning ? "unseen" : "skipped" },
     line(span("dot"), element("strong", {}, reason), span("muted", `${kind} ${name}`), span("muted end", (count > 1 ? `×${count} · ` : "") + age(time))),
     element("p", {}, message));
@@ -472,7 +516,7 @@ async function refreshLog() {
   const labels = pods.find((one) => one.name === pod)?.labels ?? {};
   draw("labels", labels, () => Object.entries(labels).map((pair) => pair.join("=")).join("  ·  "));
   const parameters = { object: `pod/${pod}`, namespace: object.namespace, container, previous: $("previous").checked };
-  const text = await get("log", parameters).catch((error) => `Not seen: ${error.message}`);
+  const text = await get("log", parameters).catch(unknown);
   if (requested !== request()) return;
   const log = $("log");
   const follows = log.scrollTop + log.clientHeight >= log.scrollHeight - 4;
@@ -487,7 +531,7 @@ async function refreshDetail() {
   const why = object && (await get("why", object).catch((error) => error));
   if (!isChosen(object)) return;
   if (!why || why instanceof Error) {
-    draw("why", why?.message ?? "", () => why && muted(why.message));
+    draw("why", why?.message ?? "", () => why && muted(unknown(why)));
     $("logs").hidden = $("node").hidden = true;
     return why ? undefined : refreshEvents(null);
   }
@@ -501,12 +545,10 @@ async function refreshDetail() {
   await Promise.all([refreshEvents(object, names), refreshLog(), refreshPods(object)]);
 }
 
+/** Each part shows the failure of its own request. */
 async function refreshAll() {
-  const failure = await Promise.all([refreshNodes(), refreshApps(), refreshCronJobs(), refreshHistory(), refreshCertificates(), refreshOverview().then(refreshDetail)]).then(() => null, (error) => error);
-  $("banner").hidden = !failure;
-  $("banner").textContent = failure instanceof TypeError ? "No connection. What you see is out of date." : failure?.message;
-  document.body.classList.toggle("stale", Boolean(failure));
-  if (failure) Object.assign($("verdict"), { textContent: "Unknown", className: "pill unseen" });
+  const parts = [refreshNodes(), refreshApps(), refreshCronJobs(), refreshHistory(), refreshCertificates(), refreshOverview().then(refreshDetail)];
+  await Promise.all(parts.map((part) => part.catch(reportError)));
 }
 
 async function refresh() {

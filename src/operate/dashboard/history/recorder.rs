@@ -42,6 +42,7 @@ enum RecordError {
 
 /// Records until shutdown. Before the first app there are only watches.
 pub async fn run(client: Client, source: Source, stop: Shutdown) {
+    let source = source.redacted(crate::redaction::redact);
     let work = async {
         wait_for_an_app(&client, stop.child()).await;
         sleep(SETTLE).await;

@@ -12,7 +12,6 @@ use super::*;
 
 /// A midnight in UTC.
 const START: i64 = 20_000 * DAY;
-const HOUR: i64 = 3600;
 
 fn app(name: &str, state: AppState) -> App {
     App {
@@ -94,6 +93,22 @@ fn days_begin_at_the_viewers_midnight() {
         last_days(2 * HOUR),
         [[0; 4], [22 * HOUR, 0, 0, 0], [HOUR, HOUR, 2 * HOUR, HOUR]]
     );
+}
+
+#[test]
+fn the_last_hour_shows_when_an_outage_was_even_in_a_full_history() {
+    let old =
+        (0..MAX_PERIODS as i64 + 2).map(|half| (half * DAY / 2, [Degraded, Up][half as usize % 2]));
+    let end = 24 * DAY + 14 * HOUR;
+    let recent = [(end - 900, Down), (end - 780, Up)];
+    let history = recorded(&Vec::from_iter(old.chain(recent)));
+    assert_eq!(history.apps[0].periods.len(), MAX_PERIODS);
+
+    let mut expected = [[STEP, 0, 0, 0]; 12];
+    expected[9] = [180, 0, 120, 0];
+    expected[11] = [200, 0, 0, 0];
+    let view = history.view("", START + end - 100, START + end, 0);
+    assert_eq!(view["apps"][0]["hour"], json!(expected));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The history as the page shows it: each app's days, and the problems that are over.
+//! The history as the page shows it: each app's days and last hour, and the problems that are over.
 
 use sampan_client::client::target_of;
 use sampan_diagnose::json::Json as _;
@@ -7,7 +7,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::resource::{LEASE, LEASE_NAMESPACE, NAME, UptimeHistory};
-use super::{AppHistory, DAY, DAYS, History, Incident, ObjectRef, Period};
+use super::{AppHistory, DAY, DAYS, HOUR, History, Incident, ObjectRef, Period, STEP};
 use crate::pages::Dashboard;
 
 /// An empty namespace stands for all. Days begin at midnight in the zone that is `offset` seconds ahead of UTC.
@@ -50,8 +50,12 @@ impl History {
             |object: &ObjectRef| namespace.is_empty() || object.namespace == namespace;
 
         let apps = self.apps.iter().filter(|app| is_in_scope(&app.object));
-        let apps = apps
-            .map(|app| json!({"object": app.object, "days": app.days(first_day, confirmed, now)}));
+        let apps = apps.map(|app| {
+            let days = (0..DAYS).map(|day| app.seconds(first_day + day * DAY, DAY, confirmed, now));
+            let steps = (1..=HOUR / STEP).rev();
+            let hour = steps.map(|step| app.seconds(now - step * STEP, STEP, confirmed, now));
+            json!({"object": app.object, "days": Vec::from_iter(days), "hour": Vec::from_iter(hour)})
+        });
 
         let is_shown = |incident: &&Incident| {
             let is_of_cluster = incident
@@ -74,22 +78,18 @@ impl History {
 }
 
 impl AppHistory {
-    /// For each day, the seconds that it was up, degraded, down and stopped. The rest of a day is unknown.
-    fn days(&self, first_day: i64, confirmed: i64, now: i64) -> Vec<[i64; 4]> {
+    /// The seconds of a span of time that it was up, degraded, down and stopped. The rest of the span is unknown.
+    fn seconds(&self, start: i64, length: i64, confirmed: i64, now: i64) -> [i64; 4] {
         // A state was seen to hold in the second in which it was recorded.
         let end = confirmed.max(self.since + 1);
         let current = self.state.map(|state| Period::new(state, self.since, end));
 
-        let day = |index: i64| {
-            let start = first_day + index * DAY;
-            let mut sums = [0; 4];
-            for period in self.periods.iter().chain(&current) {
-                let part = period.within(start, (start + DAY).min(now + 1));
-                sums = std::array::from_fn(|state| sums[state] + part[state]);
-            }
-            sums
-        };
-        (0..DAYS).map(day).collect()
+        let mut sums = [0; 4];
+        for period in self.periods.iter().chain(&current) {
+            let part = period.within(start, (start + length).min(now + 1));
+            sums = std::array::from_fn(|state| sums[state] + part[state]);
+        }
+        sums
     }
 }
 

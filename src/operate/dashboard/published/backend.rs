@@ -22,6 +22,7 @@ use super::login::{self, Login};
 use super::state::Publication;
 use super::{Error, INGRESS_SECRET, NAME, NAMESPACE};
 use crate::pages::Dashboard;
+use crate::redaction::redact;
 
 /// Empty while the dashboard is not enabled. Clones share their state.
 #[derive(Clone, Default)]
@@ -153,7 +154,7 @@ impl Controller {
 
         let dashboard = self.dashboard.get_or_insert_with(|| {
             Arc::new(Dashboard {
-                source: (self.server.source)(api.client.clone()),
+                source: (self.server.source)(api.client.clone()).redacted(redact),
                 namespace: String::new(),
                 client: Some(api.client.clone()),
             })

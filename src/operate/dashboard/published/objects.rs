@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use sampan_api::{GroupVersionResource, Target};
 use sampan_client::client::target_of;
-use sampan_client::{Client, DeleteOptions, ListParams, Patch, Resource};
+use sampan_client::{Client, DeleteOptions, Patch, Resource};
+use sampan_ingress::reservation;
 use sampan_pki::authority::AUTHORITY_LIFETIME;
 use sampan_pki::{Authority, LeafSpec};
 use serde_json::{Value, json};
@@ -100,17 +101,10 @@ async fn check_route(client: &Client, host: &str) -> Result<(), Error> {
         other => other?,
     };
 
-    for ingress in client.list::<Ingress>(None, &ListParams::default()).await? {
-        let namespace = ingress.metadata.namespace.unwrap_or_default();
-        let name = ingress.metadata.name.unwrap_or_default();
-        let rules = ingress.spec.and_then(|spec| spec.rules).unwrap_or_default();
-        let has_host = rules.iter().any(|rule| rule.host.as_deref() == Some(host));
-        if has_host && (namespace.as_str(), name.as_str()) != (NAMESPACE, NAME) {
-            let other = format!("{namespace}/{name}");
-            return Err(Error::HostTaken(other, host.to_owned()));
-        }
+    match reservation::find_user(client, host).await? {
+        Some(route) => Err(Error::HostTaken(route.to_string(), host.to_owned())),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 async fn apply(client: &Client, target: Target, mut object: Value) -> Result<(), Error> {
@@ -147,6 +141,7 @@ fn ingress(host: &str, allow: &[IpNet]) -> Value {
         "ingress.sampan.io/allowlist-source-range": allow,
         "ingress.sampan.io/backend-protocol": "HTTPS",
         "kubernetes.io/ingress.allow-http": "false",
+        reservation::SHARED_WITH: "",
     });
     let backend = json!({"service": {"name": NAME, "port": {"number": 443}}});
     let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);

@@ -173,7 +173,7 @@ def a_deleted_claim_returns_from_the_trash(database: Database) -> None:
     assert "rv-" in database.cluster.sampan(f"volume trash {database.name}")
     database.cluster.sampan(f"volume restore {database.name} --yes")
     # The owner's manifest still applies, although the volume is larger.
-    create_claim(database.name, size="128Mi")
+    create_claim(database.name, size="136Mi")
     database.scale(1)
 
 
@@ -278,6 +278,6 @@ def run(cluster: Cluster, names: list[str]) -> None:
         database.await_health()
         database.check()
         database.check_copies()
-    if not names:
+    if steps[-1] is a_revoked_primary_is_replaced_and_uninstalls:
         a_snapshot_is_restored_without_a_second_node(database)
     say("all steps passed")

@@ -131,9 +131,10 @@ impl Source {
         }
     }
 
-    /// Passes each object that a component reads through `redact`, before any rule sees it.
+    /// Makes a component reach no Pod, and pass each object through `redact` before any rule sees it.
     pub fn redacted(mut self, redact: fn(Kind, &mut Value)) -> Self {
         if let Backend::InProcess(server) = &mut self.backend {
+            server.pods = None;
             server.redact = redact;
         }
         self

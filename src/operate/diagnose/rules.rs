@@ -118,11 +118,8 @@ pub(crate) fn undiscoverable(server: &str, failure: &Failure) -> Diagnosis {
     let pending = Pending::default();
     let reader = Reader::new(&facts, &pending, "");
     let finding = cluster::unreadable(&reader, &Query::Discovery("/apis".to_owned()), failure);
-    Diagnosis::new(
-        None,
-        finding.with(format!("GET /apis: {failure}")),
-        Vec::new(),
-    )
+    let finding = finding.with(format!("GET /apis: {failure}"));
+    Diagnosis::new(None, finding, Vec::new())
 }
 
 pub(crate) fn diagnose(facts: &Facts, pending: &Pending, subject: &Subject) -> Diagnosis {

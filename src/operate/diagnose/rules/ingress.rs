@@ -229,11 +229,8 @@ fn missing_secret(reader: &Reader<'_>, ingress: &Value) -> Outcome {
                 "The TLS Secret {secret} of Ingress {name} does not exist{}",
                 reader.elsewhere(Kind::Secret, namespace, secret)
             );
-            let finding = Finding::new(
-                Layer::Config,
-                cause,
-                format!("kubectl get secrets -n {namespace}"),
-            );
+            let next = format!("kubectl get secrets -n {namespace}");
+            let finding = Finding::new(Layer::Config, cause, next);
             return Ok(Some(finding.with(format!("spec.tls.secretName: {secret}"))));
         }
     }
@@ -250,27 +247,17 @@ fn not_served(reader: &Reader<'_>, ingress: &Value) -> Outcome {
         reader.note(format!("served at {}", join(addresses(ingress))));
         return down;
     }
-    let (why, next) = match is_ours {
-        true => (
-            reader.event(ingress, &["PortConflict"]).map_or_else(
-                || NOT_LISTENING.to_owned(),
-                |event| format!("{NOT_LISTENING}: {}", event.text("message")),
-            ),
-            "sudo sampan status   # on a server",
-        ),
-        false => (
-            format!(
-                "the controller of its class {} has not taken it",
-                class_name(ingress)
-            ),
-            "kubectl get ingressclasses",
-        ),
+    let (why, next) = if is_ours {
+        let conflict = reader.event(ingress, &["PortConflict"]);
+        let detail = conflict.map(|event| format!(": {}", event.text("message")));
+        let why = format!("{NOT_LISTENING}{}", detail.unwrap_or_default());
+        (why, "sudo sampan status   # on a server")
+    } else {
+        let class = class_name(ingress);
+        let why = format!("the controller of its class {class} has not taken it");
+        (why, "kubectl get ingressclasses")
     };
-    let finding = Finding::new(
-        Layer::Ingress,
-        format!("Ingress {} has no address: {why}", ingress.name()),
-        next,
-    );
-    let finding = finding.grace(QUICK_SECONDS);
+    let cause = format!("Ingress {} has no address: {why}", ingress.name());
+    let finding = Finding::new(Layer::Ingress, cause, next).grace(QUICK_SECONDS);
     Ok(Some(finding.with("status.loadBalancer is empty")))
 }

@@ -42,15 +42,25 @@ pub(crate) fn is_stateless_replica(pod: &Pod) -> bool {
 
 /// Whether the volume only lets the Pod read its node's time zone.
 fn is_time_zone(pod: &Pod, volume: &Volume) -> bool {
-    let only_reads = |container: &Container| {
-        let mut mounts = container.volume_mounts.iter().flatten();
-        mounts.all(|mount| mount.name != volume.name || mount.read_only == Some(true))
-    };
     volume
         .host_path
         .as_ref()
         .is_some_and(|source| TIME_ZONE_FILES.contains(&source.path.as_str()))
-        && pod::containers(pod).all(|(_, container)| only_reads(&container))
+        && is_read_only(pod, volume)
+}
+
+fn is_read_only(pod: &Pod, volume: &Volume) -> bool {
+    let only_reads = |container: &Container| {
+        let mut mounts = container.volume_mounts.iter().flatten();
+        mounts.all(|mount| mount.name != volume.name || mount.read_only == Some(true))
+    };
+    pod::containers(pod).all(|(_, container)| only_reads(&container))
+}
+
+/// Whether the Pod may have written to a `hostPath`, which would not follow it to another node.
+pub(crate) fn writes_to_host(pod: &Pod) -> bool {
+    let mut volumes = pod::spec(pod).volumes.iter().flatten();
+    volumes.any(|volume| volume.host_path.is_some() && !is_read_only(pod, volume))
 }
 
 /// The claims of a Pod that a controller would replace.

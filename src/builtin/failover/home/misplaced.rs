@@ -1,6 +1,7 @@
 //! Gives a condition and a Warning to each Pod that is at a remote site by accident. It moves none.
 //!
-//! That is a Pod which home cannot reach, which does not ask for its site, and whose replacement would start at home.
+//! That is a Pod which home cannot reach, which does not ask for its site, and whose replacement would start at home
+//! and miss no data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,6 +124,9 @@ fn way_home(
     snapshot: &Snapshot,
     scheduler: &Configuration,
 ) -> Option<(PodInfo, Arc<str>)> {
+    if plan::writes_to_host(pod) {
+        return None;
+    }
     let (replacement, profile) = plan::replacement_of(pod, scheduler)?;
     let request = Request {
         profile,
@@ -138,6 +142,7 @@ fn way_home(
     (!node.is_remote).then(|| (replacement, node.name.clone()))
 }
 
+/// Leaves out a `hostPath` volume, whose data would not follow the Pod. The replacement then fits nowhere.
 async fn add_volumes(client: &Client, pod: &Pod, snapshot: &mut Snapshot) -> Result<(), Error> {
     for name in Vec::from_iter(plan::claims_of_replica(pod)) {
         let claim: Option<PersistentVolumeClaim> =
@@ -149,6 +154,7 @@ async fn add_volumes(client: &Client, pod: &Pod, snapshot: &mut Snapshot) -> Res
 
         if let Some(bound) = claim.spec.and_then(|spec| spec.volume_name)
             && let Some(volume) = find::<PersistentVolume>(client, None, &bound).await?
+            && volume.spec.iter().all(|spec| spec.host_path.is_none())
         {
             snapshot.volumes_mut().set_volume(&volume);
         }
@@ -207,8 +213,8 @@ mod tests {
 
     use super::*;
 
-    /// Where a Pod at the shed would go, given its node selector, and the home node's spec and conditions.
-    fn destination(selector: Value, spec: Value, conditions: Value) -> Option<String> {
+    /// Where a Pod at the shed would go, given its spec, and the home node's spec and conditions.
+    fn destination(mut wishes: Value, spec: Value, conditions: Value) -> Option<String> {
         let mut snapshot = Snapshot::default();
         let status = json!({"allocatable": {"pods": "9"}, "conditions": conditions});
         let home = json!({"metadata": {"name": "home"}, "spec": spec, "status": status});
@@ -217,8 +223,10 @@ mod tests {
             snapshot.set_node(&from_value(node).unwrap());
         }
 
-        let spec = json!({"nodeName": "shed", "nodeSelector": selector, "containers": []});
-        let pod = from_value(json!({"spec": spec})).unwrap();
+        wishes["nodeName"] = "shed".into();
+        let mount = json!({"name": "data", "mountPath": "/data"});
+        wishes["containers"] = json!([{"name": "app", "volumeMounts": [mount]}]);
+        let pod = from_value(json!({"spec": wishes})).unwrap();
         let found = way_home(&pod, &snapshot, &Configuration::default());
         found.map(|(_, node)| node.to_string())
     }
@@ -230,8 +238,10 @@ mod tests {
 
         let reached = json!([{"type": REACHED_CONDITION, "status": "True", "message": "shed"}]);
         assert_eq!(destination(json!({}), json!({}), reached), None);
-        let selector = json!({"sampan.io/link": "wan"});
+        let selector = json!({"nodeSelector": {"sampan.io/link": "wan"}});
         assert_eq!(destination(selector, json!({}), json!([])), None);
+        let data = json!({"volumes": [{"name": "data", "hostPath": {"path": "/srv"}}]});
+        assert_eq!(destination(data, json!({}), json!([])), None);
         let cordoned = json!({"unschedulable": true});
         assert_eq!(destination(json!({}), cordoned, json!([])), None);
     }

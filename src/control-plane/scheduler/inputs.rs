@@ -15,6 +15,8 @@ use crate::selector::{Labels, Selector};
 
 /// Capacity of the cache of controller selectors.
 const SELECTOR_CACHE_SIZE: usize = 1024;
+/// On a ReplicaSet, the replicas of its Deployment, of which it has only a part during a rollout.
+const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 
 pub struct SchedulingInputs {
     services: HashMap<String, HashMap<String, Labels>>,
@@ -127,6 +129,24 @@ impl SchedulingInputs {
             selector.and(of_owner);
         }
         (!selector.is_empty()).then_some(selector)
+    }
+
+    /// How many pods the workload of this controller wants, without the surge of a rollout.
+    pub fn replicas(&self, namespace: &str, owner: &Owner) -> Option<usize> {
+        let namespace = Some(namespace);
+        let replicas = match owner.kind.as_str() {
+            "ReplicaSet" => {
+                let set = self.owners.replica_sets.get(namespace, &owner.name)?;
+                let desired = sampan_client::nodes::annotation(&set.metadata, DESIRED_REPLICAS);
+                desired.map_or(set.spec.replicas, |text| text.parse().ok())
+            }
+            "StatefulSet" => {
+                let set = self.owners.stateful_sets.get(namespace, &owner.name)?;
+                set.spec.replicas
+            }
+            _ => None,
+        };
+        usize::try_from(replicas?).ok()
     }
 
     fn owner_selector(&mut self, namespace: &str, owner: &Owner) -> Option<Selector> {

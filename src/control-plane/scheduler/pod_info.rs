@@ -205,6 +205,8 @@ pub struct PodInfo {
     pub preferred_nodes: Vec<(i64, NodeTerm)>,
     /// From [`crate::PlacementHints`].
     pub hinted_nodes: Vec<Arc<str>>,
+    /// How many pods its workload wants. Read only for a pod with a required anti-affinity, and otherwise zero.
+    pub replicas: usize,
     pub spread: Vec<SpreadConstraint>,
     /// Normalised names of the images that its containers and volumes use.
     pub images: Vec<String>,
@@ -275,6 +277,7 @@ impl PodInfo {
             enforced_nodes: None,
             preferred_nodes: Vec::new(),
             hinted_nodes: Vec::new(),
+            replicas: 0,
             spread: Vec::new(),
             images: Vec::new(),
             containers: 0,

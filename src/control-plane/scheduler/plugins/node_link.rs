@@ -3,6 +3,8 @@
 //! Every pod prefers home. A pod of a workload that has run there goes to a remote node only if home reaches that node,
 //! or the pod asks for it.
 
+use std::collections::BTreeSet;
+
 use super::taint_toleration::tolerates;
 use super::{Cycle, Event, MAX_SCORE, Normalize, Plugin, Prepared, Scorer, Verdict};
 use crate::node_info::NodeInfo;
@@ -21,7 +23,8 @@ pub const PLUGIN: Plugin = Plugin {
 };
 
 const OUT_OF_REACH: &str = "node(s) were at a remote site that home cannot reach \
-    (the workload ran at home and no node selector or affinity asks for the site)";
+    (the workload ran at home; to let it go give it a node selector for the site \
+    or give all home nodes the taint node-role.kubernetes.io/control-plane:NoSchedule)";
 
 /// The taints that reserve a node for the control plane. Any other may be there only for maintenance.
 const CONTROL_PLANE_TAINTS: [&str; 3] = [
@@ -74,11 +77,37 @@ impl<'a> HomeRule<'a> {
 
     pub fn excludes(&self, node: &NodeInfo) -> bool {
         let mut affinity = self.cycle.pod.affinity.terms();
+        let mut anti_affinity = self.cycle.pod.anti_affinity.required.iter();
         node.is_remote
             && !self.is_reached(node)
             && !self.is_required(node)
             && !self.is_preferred(node)
             && !affinity.any(|term| self.has_companion(term, node))
+            && !anti_affinity.any(|term| self.outgrows_home(term))
+    }
+
+    /// Whether the term allows one replica in each domain, all of home's have theirs, and the workload wants more.
+    fn outgrows_home(&self, term: &AffinityTerm) -> bool {
+        let pod = self.cycle.pod;
+        let is_replica = |other: &PodInfo| {
+            let namespace_labels = || self.cycle.snapshot.namespace_labels(&other.namespace);
+            other.workload == pod.workload
+                && !other.terminating
+                && term.matches(other, namespace_labels)
+        };
+
+        let mut domains = BTreeSet::new();
+        let mut taken = BTreeSet::new();
+        for worker in &self.workers {
+            let Some(domain) = worker.labels.get(&term.topology_key) else {
+                return false;
+            };
+            domains.insert(domain);
+            if worker.pods.iter().any(|other| is_replica(other)) {
+                taken.insert(domain);
+            }
+        }
+        taken == domains && pod.replicas > domains.len()
     }
 
     /// Whether the pod network leads to the node from all of home. A node that is down cannot object, but its last
@@ -163,7 +192,7 @@ fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
         Event::PodPlaced(_)
         | Event::PodChanged { .. }
         | Event::PodRemoved(_)
-        | Event::NamespaceChanged => !pod.affinity.is_empty(),
+        | Event::NamespaceChanged => pod.has_affinity(),
         Event::ClaimChanged(claim) => pod.uses_claim(claim),
         Event::VolumesChanged => !pod.claims.is_empty(),
         Event::DevicesChanged | Event::DeviceClaimChanged(_) => false,

@@ -134,6 +134,9 @@ impl Scheduler {
         let mut info = PodInfo::new(pod);
         if let Some(owner) = &info.owner {
             info.hinted_nodes = self.hints.nodes_for(&owner.uid);
+            if !info.anti_affinity.required.is_empty() {
+                info.replicas = self.facts.replicas(&info.namespace, owner).unwrap_or(0);
+            }
         }
         if let Some(profile) = self.profile(&info) {
             profile.adapt(&mut info);

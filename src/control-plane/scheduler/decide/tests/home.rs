@@ -204,3 +204,18 @@ fn a_closed_site_is_no_domain_to_spread_to() {
     let cluster = after(json!({})).pod("first", "home", of_web("a", json!({})));
     cluster.places(&web("second", "a", spread), "home");
 }
+
+#[test]
+fn replicas_that_must_run_apart_get_the_site_only_if_home_is_too_small() {
+    let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}});
+    let apart = json!({"requiredDuringSchedulingIgnoredDuringExecution": [term]});
+    let one_of = |replicas| PodInfo {
+        replicas,
+        ..web("new", "b", json!({"affinity": {"podAntiAffinity": apart}}))
+    };
+    let cluster = after(json!({})).pod("first", "home", of_web("a", json!({})));
+    cluster.places(&one_of(2), "shed");
+    // The surge of a rollout, and the replacement of home's own replica.
+    assert_waits(&cluster, &one_of(1));
+    assert_waits(&drained(), &one_of(2));
+}

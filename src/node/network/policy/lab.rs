@@ -29,6 +29,7 @@ pub(super) const CLUSTER_DNS: &str = "10.43.0.10";
 
 pub(super) struct Cluster<'a> {
     pub(super) lab: &'a Lab,
+    pub(super) server: FakeServer,
     pub(super) client: Client,
     pub(super) enforcer: Enforcer,
     enforcing: Option<(Shutdown, JoinHandle<()>)>,
@@ -69,9 +70,11 @@ pub(super) fn on_node(name: &str, test: impl AsyncFnOnce(Cluster<'_>) + Send) {
 
 impl<'a> Cluster<'a> {
     async fn start(lab: &'a Lab) -> Self {
+        let server = FakeServer::new();
         let mut cluster = Self {
             lab,
-            client: FakeServer::new().client(),
+            client: server.client(),
+            server,
             enforcer: Enforcer::default(),
             enforcing: None,
         };

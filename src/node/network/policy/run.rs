@@ -13,7 +13,7 @@ use sampan_netlink::{Group, Monitor, Protocol};
 use sampan_util::{Backoff, Shutdown, task};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::model::{self, Model, Namespaced, PodFacts, Policy};
 use super::render::render;
@@ -25,6 +25,9 @@ use crate::tables::Tables;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// How long a new Pod waits for the watches to catch up, as when no server can be reached.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a metered node's policies wait for the first list of Pods, since its link may have dropped. Until the list
+/// arrives, they then isolate every Pod of their namespaces and allow nothing.
+const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between an nftables event for the table, which may be our own change, and verifying it.
 const VERIFY_DELAY: Duration = Duration::from_millis(500);
 
@@ -68,8 +71,13 @@ impl Enforcer {
         let mut monitor = None;
         let mut follows_peers = false;
         let (mut failures, mut verify_at) = (0, None);
+        let mut peers_deadline = None;
         loop {
-            informers.synced().await;
+            if let Some(deadline) = peers_deadline {
+                let _in_time = timeout_at(deadline, informers.synced()).await;
+            } else {
+                informers.synced().await;
+            }
             if shutdown.is_triggered() {
                 return Ok(());
             }
@@ -90,6 +98,7 @@ impl Enforcer {
                     drop((current, sandboxes));
                     follow_peers(informers, &model);
                     follows_peers = true;
+                    peers_deadline = settings.is_metered.then(|| Instant::now() + PEERS_TIMEOUT);
                     continue;
                 }
                 let sandboxes = sandboxes.as_deref().unwrap_or_default();

@@ -450,3 +450,21 @@ fn a_pod_cannot_borrow_an_allowed_address() {
         );
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_policy_applies_although_the_pods_cannot_be_listed() {
+    on_node("cut-off", async |cluster| {
+        let scene = Scene::start(&cluster).await;
+        assert!(scene.ingress_is(true, &cluster.lab.outside, OUTSIDE[0]));
+        for _ in 0..100 {
+            let outage = sampan_client::Error::Unreachable("the link is down".to_owned());
+            cluster
+                .server
+                .fail_next(sampan_api::Verb::List, "pods", outage);
+        }
+        cluster.put_policy("app", "one", &deny_all()).await;
+        cluster.settle("app", "web").await;
+        assert!(scene.ingress_is(false, &cluster.lab.outside, OUTSIDE[0]));
+    });
+}

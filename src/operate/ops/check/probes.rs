@@ -129,22 +129,35 @@ impl ProbeSchedule {
         sites::answering(&self.remote_nodes, probes)
     }
 
+    /// Stores a probe of the other nodes, and returns how often in a row the same ones have failed. A node that is never
+    /// reachable thus does not delay the next probe of one that was only rebooting.
+    fn record_nodes(&mut self, probed: Option<Vec<PathProbe>>) -> u32 {
+        let failing = |probes: &Option<Vec<PathProbe>>| {
+            let failed = probes
+                .iter()
+                .flatten()
+                .filter(|probe| probe.fault.is_some());
+            Vec::from_iter(failed.map(|probe| probe.node.clone()))
+        };
+        let before = failing(&self.latest.nodes);
+        let now = failing(&probed);
+        if now.iter().any(|node| !before.contains(node)) {
+            self.node_failures = 0;
+        }
+        self.latest.nodes = probed;
+        count_failure(&mut self.node_failures, !now.is_empty())
+    }
+
     pub async fn refresh(&mut self, settings: &Settings, is_disabled: IsDisabled<'_>) -> Probes {
         self.latest.is_scheduled = true;
         let now = Instant::now();
         let is_due = |at: Option<Instant>| at.is_none_or(|at| at <= now);
         let remote_nodes = sites::callable_nodes(settings);
         if is_due(self.nodes_due) || remote_nodes != self.remote_nodes {
-            self.latest.nodes = nodes(settings, is_disabled).await;
+            let probed = nodes(settings, is_disabled).await;
+            let failures = self.record_nodes(probed);
             let has_probed = self.latest.nodes.is_some();
             self.remote_nodes = if has_probed { remote_nodes } else { Vec::new() };
-            let failed = self
-                .latest
-                .nodes
-                .iter()
-                .flatten()
-                .any(|probe| probe.fault.is_some());
-            let failures = count_failure(&mut self.node_failures, failed);
             self.nodes_due = Some(now + ttl(settings.link, NODES_TTL, failures));
         }
         let listed = Resolvers::read(settings);
@@ -274,5 +287,24 @@ impl Resolvers {
             .map(|(server, _)| *server)
             .collect();
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_begins_to_fail_is_probed_again_soon() {
+        let probe = |node: &str| PathProbe {
+            node: node.to_owned(),
+            cidr: IpNet::default(),
+            fault: Some(Ok(PathFault::NoAnswer { port: None })),
+        };
+        let mut schedule = ProbeSchedule::default();
+        let counts = ["van", "van", "van pi", "van", ""].map(|failing| {
+            schedule.record_nodes(Some(failing.split_whitespace().map(probe).collect()))
+        });
+        assert_eq!(counts, [1, 2, 1, 2, 0]);
     }
 }

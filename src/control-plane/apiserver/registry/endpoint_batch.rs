@@ -13,9 +13,8 @@ use tokio::time::Instant;
 
 /// Long enough for the steps of one rollout.
 const SHORT_DELAY: Duration = Duration::from_secs(10);
-const THROTTLE_INTERVAL: Duration = Duration::from_secs(300);
-/// Nothing is held for ever, because a path may have come up since the node last probed it.
-const LONG_DELAY: Duration = Duration::from_secs(600);
+/// Within the history's age, so that a node that reconnects can resume. A path may also have come up since its last probe.
+const LONG_DELAY: Duration = Duration::from_secs(180);
 /// Bounds the memory of a watch.
 const MAX_HELD: usize = 256;
 
@@ -143,11 +142,10 @@ impl Batch {
     }
 
     fn throttle(&mut self, key: &str, now: Instant) -> Instant {
-        self.throttled
-            .retain(|_, due| now < *due + THROTTLE_INTERVAL);
+        self.throttled.retain(|_, due| now < *due + LONG_DELAY);
         let due = match self.throttled.get(key) {
             Some(pending) if now < *pending => *pending,
-            Some(past) => *past + THROTTLE_INTERVAL,
+            Some(past) => *past + LONG_DELAY,
             None => now + SHORT_DELAY,
         };
         self.throttled.insert(key.to_owned(), due);
@@ -236,8 +234,8 @@ mod tests {
         let mut batch = Batch::default();
         for (key, now, expected) in [
             ("a", 0, 10),
-            ("a", 60, 310),
-            ("a", 120, 310),
+            ("a", 60, 190),
+            ("a", 120, 190),
             ("b", 130, 140),
             ("a", 900, 910),
         ] {

@@ -351,5 +351,5 @@ async fn a_metered_node_gets_endpoints_in_batches_and_policies_at_once() {
     tokio::time::pause();
     let paused_at = tokio::time::Instant::now();
     assert_eq!(next(&mut slices).await.0, EventKind::Deleted);
-    assert!(paused_at.elapsed().as_secs() >= 600);
+    assert!(paused_at.elapsed().as_secs() >= 180);
 }

@@ -10,7 +10,7 @@ use sampan_ops::check::{self, ProbeSchedule, Report, Severity};
 use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
 
-use super::{Component, Context, Disable, Identity, Instance, Role};
+use super::{Component, Context, Disable, Identity, Instance, Role, uplink};
 use crate::agent::NodeHost;
 
 pub(super) const COMPONENT: Component = Component {
@@ -44,6 +44,11 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
                 }
             };
             let publish = async {
+                // A report without the month's count would withdraw a warning about the allowance.
+                if uplink::lacks_count(&node) {
+                    uplink::wait_for_count(&node).await;
+                    reports.mark_unchanged();
+                }
                 // Publish nothing before the first check has run: an empty report would claim success.
                 if reports.changed().await.is_ok() {
                     condition::follow(&client, &nodes, name, reports, condition_of).await;
@@ -78,13 +83,13 @@ async fn keep_checking(
         );
         let run = move || check::run(&settings, &is_disabled, &probes, Some(largest_paths));
         let mut report = task::spawn_blocking(run).await?;
-        let allowance = super::uplink::allowance_findings(node).await;
-        report.findings.extend(allowance);
+        report.findings.extend(uplink::allowance_findings(node));
         log_new_findings(&reports.borrow(), &report);
         reports.send_replace(report);
         reached.send_replace(schedule.reached_remote_nodes().join(" "));
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
+            () = uplink::wait_for_count(node), if uplink::lacks_count(node) => {}
             Ok(()) = components.changed() => tokio::time::sleep(SETTLE).await,
             Ok(()) = network.changed() => tokio::time::sleep(SETTLE).await,
         }

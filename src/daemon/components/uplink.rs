@@ -16,8 +16,6 @@ use serde_json::json;
 use crate::agent::{NodeHost, link_of};
 
 const RETRY: Duration = Duration::from_secs(60);
-/// After a start, the checks wait this long for the month's count, since a warning that went missing would count as resolved.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Each is a check of its own, and so a message of its own.
 const THRESHOLDS: [(u64, &str); 2] = [(80, "data allowance"), (100, "data allowance used up")];
 
@@ -27,16 +25,27 @@ pub(crate) fn option_warning(settings: &Settings) -> Option<String> {
     is_ignored.then(|| "--link-allowance has no effect without --link=wan or --link=metered".into())
 }
 
-/// The warnings about this month's traffic.
-pub(super) async fn allowance_findings(node: &NodeHost) -> Vec<Finding> {
+fn allowance(node: &NodeHost) -> Option<u64> {
     let allowance = node.settings.link_allowance;
-    let Some(allowance) = allowance.filter(|_| link_of(&node.settings).is_remote()) else {
-        return Vec::new();
-    };
+    allowance.filter(|_| link_of(&node.settings).is_remote())
+}
+
+/// Whether the node has an allowance, and has not yet read the month's count from its Lease.
+pub(super) fn lacks_count(node: &NodeHost) -> bool {
+    allowance(node).is_some() && node.monthly_bytes.borrow().is_none()
+}
+
+pub(super) async fn wait_for_count(node: &NodeHost) {
     let mut used = node.monthly_bytes.subscribe();
-    drop(tokio::time::timeout(COUNT_TIMEOUT, used.wait_for(Option::is_some)).await);
-    let used = *used.borrow();
-    findings(used.unwrap_or_default(), allowance)
+    // The sender lives in `node`.
+    drop(used.wait_for(Option::is_some).await);
+}
+
+/// The warnings about this month's traffic.
+pub(super) fn allowance_findings(node: &NodeHost) -> Vec<Finding> {
+    let used = *node.monthly_bytes.borrow();
+    let known = used.zip(allowance(node));
+    known.map_or_else(Vec::new, |(used, allowance)| findings(used, allowance))
 }
 
 /// The messages hold no running count, because each change is written to the Node.

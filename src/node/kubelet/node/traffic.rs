@@ -25,7 +25,7 @@ const COUNTER: &str = "sampan.io/traffic-counter";
 const ALLOWANCE: &str = "sampan.io/traffic-allowance";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// The first poll waits for the Lease.
+/// The first poll waits for the Lease, and is repeated at this interval until it gets it.
 const FIRST_POLL: Duration = Duration::from_secs(5);
 /// A report is due after this time or this many bytes, which is what a power cut can leave uncounted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
@@ -242,6 +242,7 @@ pub struct Destinations {
 struct Reporter {
     to: Destinations,
     meter: Meter,
+    has_read_lease: bool,
     /// When which count was last written.
     reported: Option<(Instant, Traffic)>,
 }
@@ -249,12 +250,15 @@ struct Reporter {
 impl Reporter {
     async fn poll(&mut self) -> Result<(), Error> {
         let Destinations { client, node, .. } = &self.to;
+        if !self.has_read_lease {
+            self.meter.count = Traffic::of(&client.get(Some(NAMESPACE), node).await?);
+            self.has_read_lease = true;
+        }
         let Some(reading) = read() else {
+            let stored = self.meter.count.as_ref().map_or(0, |count| count.bytes);
+            self.to.monthly_bytes.send_replace(Some(stored));
             return Ok(());
         };
-        if self.meter.count.is_none() {
-            self.meter.count = Traffic::of(&client.get(Some(NAMESPACE), node).await?);
-        }
         let causes = Cause::ALL.map(|cause| (cause, cause.take())).into();
         let count = self.meter.record(reading, &causes, Timestamp::now());
         self.to.monthly_bytes.send_replace(Some(count.bytes));
@@ -280,6 +284,7 @@ pub async fn run(to: Destinations, shutdown: Shutdown) {
     let mut reporter = Reporter {
         to,
         meter: Meter::default(),
+        has_read_lease: false,
         reported: None,
     };
     let polling = async {
@@ -288,7 +293,12 @@ pub async fn run(to: Destinations, shutdown: Shutdown) {
             if let Err(error) = reporter.poll().await {
                 tracing::debug!(%error, "failed to report the uplink's traffic");
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let pause = if reporter.has_read_lease {
+                POLL_INTERVAL
+            } else {
+                FIRST_POLL
+            };
+            tokio::time::sleep(pause).await;
         }
     };
     tokio::select! {

@@ -143,6 +143,10 @@ struct Streak {
     is_failing: bool,
     /// The first [`MANY_PAGES`] that have failed.
     pages: Vec<Page>,
+    /// The front page is among the failures, and has not responded since.
+    lacks_front_page: bool,
+    /// Another page has succeeded since the last failure.
+    has_other_success: bool,
     status: u16,
     fault: Fault,
 }
@@ -151,7 +155,7 @@ impl Streak {
     fn is_over(&self, now: Instant) -> bool {
         let limit = if self.ends_with_success {
             QUIET
-        } else if self.is_failing {
+        } else if self.is_failing && !self.has_other_success {
             MAX_SILENCE
         } else {
             MAX_GAP
@@ -187,13 +191,13 @@ impl Outcomes {
                 is_slow,
             } => {
                 self.slow.set(page, is_slow);
-                self.respond(source, page, is_success);
+                self.respond(source, visit, is_success);
             }
             // An app that expects TLS or another host name sends nothing else.
             Outcome::BadRequest if !self.has_succeeded.load(Relaxed) => {
-                self.fail(source, page, 400, Fault::Status, now());
+                self.fail(source, visit, 400, Fault::Status, now());
             }
-            Outcome::BadRequest => self.respond(source, page, false),
+            Outcome::BadRequest => self.respond(source, visit, false),
             Outcome::LoginRequired => self.update_streak(source, |streak| {
                 if streak.fault == Fault::ForwardAuth {
                     streak.score = streak.score.saturating_sub(1);
@@ -204,11 +208,11 @@ impl Outcomes {
                 // Any other request may be a long poll.
                 let is_known = visit.is_front_page || self.working.contains(page);
                 if is_page_load || (is_known && !self.slow.contains(page)) {
-                    self.fail(source, page, ABANDONED_STATUS, Fault::Abandoned, now());
+                    self.fail(source, visit, ABANDONED_STATUS, Fault::Abandoned, now());
                 }
             }
             Outcome::Failure(status, fault) => {
-                self.fail(source, page, status.as_u16(), fault, now());
+                self.fail(source, visit, status.as_u16(), fault, now());
             }
         }
     }
@@ -228,17 +232,29 @@ impl Outcomes {
         }
     }
 
-    fn respond(&self, source: &Source, page: Page, is_success: bool) {
+    fn respond(&self, source: &Source, visit: &Visit, is_success: bool) {
+        let page = visit.page;
         if is_success && !self.has_succeeded.load(Relaxed) {
             self.has_succeeded.store(true, Relaxed);
         }
         self.update_streak(source, |streak| {
-            let is_other_page = streak.fault.is_of_page() && !streak.pages.contains(&page);
+            let has_failed =
+                streak.pages.contains(&page) || (visit.is_front_page && streak.lacks_front_page);
+            let is_other_page = streak.fault.is_of_page() && !has_failed;
+            let is_hang = streak.fault == Fault::Abandoned;
+            streak.lacks_front_page &= !visit.is_front_page;
+            // A style sheet or robots.txt does not show that an app without a front page has recovered.
+            if is_other_page && streak.lacks_front_page && streak.is_failing && !is_hang {
+                streak.has_other_success |= is_success;
+                return;
+            }
             streak.score = streak.score.saturating_sub(1);
             streak.ends_with_success |= is_success || !is_other_page;
 
-            let fails_alone = is_other_page && streak.pages.len() < MANY_PAGES;
-            if is_success && (fails_alone || streak.fault == Fault::Abandoned) {
+            // With 502 to 504 for many pages, a proxy in the Pod has lost the app behind it.
+            let is_local = streak.status == 500 || streak.pages.len() < MANY_PAGES;
+            let fails_alone = is_other_page && is_local && !streak.lacks_front_page;
+            if is_success && (fails_alone || is_hang) {
                 streak.score = 0;
             }
             if is_success && fails_alone && streak.is_failing {
@@ -247,10 +263,13 @@ impl Outcomes {
                 }
             }
         });
-        self.working.set(page, true);
+        if is_success {
+            self.working.set(page, true);
+        }
     }
 
-    fn fail(&self, source: &Source, page: Page, status: u16, fault: Fault, now: Instant) {
+    fn fail(&self, source: &Source, visit: &Visit, status: u16, fault: Fault, now: Instant) {
+        let page = visit.page;
         let mut streaks = self.streaks.lock();
         self.has_streaks.store(true, Relaxed);
         streaks.retain(|streak| !streak.is_over(now));
@@ -264,6 +283,8 @@ impl Outcomes {
                 ends_with_success: false,
                 is_failing: false,
                 pages: vec![page],
+                lacks_front_page: visit.is_front_page,
+                has_other_success: false,
                 status,
                 fault,
             });
@@ -272,6 +293,8 @@ impl Outcomes {
         streak.score = MAX_SCORE.min(streak.score + 1);
         streak.last_failure = now;
         streak.ends_with_success = false;
+        streak.has_other_success = false;
+        streak.lacks_front_page |= visit.is_front_page;
         streak.status = status;
         streak.fault = fault;
         if streak.pages.len() < MANY_PAGES && !streak.pages.contains(&page) {

@@ -88,7 +88,7 @@ fn ends_failing(first: Requests<'_>, repeated: Requests<'_>) -> bool {
 #[rustfmt::skip]
 fn an_app_that_turns_to_errors_is_down_but_one_failing_page_is_not() {
     let worked = &[("/", 200), ("/report", 200)];
-    let rows: [(Requests<'_>, Requests<'_>, bool); 13] = [
+    let rows: [(Requests<'_>, Requests<'_>, bool); 15] = [
         (&[], &[("/api", 400)], true),
         (&[], &[("/api", 500)], true),
         (&[], &[("/", 401)], false),
@@ -97,6 +97,8 @@ fn an_app_that_turns_to_errors_is_down_but_one_failing_page_is_not() {
         (worked, &[("/", 500), ("/favicon.ico", 200)], true),
         (worked, &[("/a", 500), ("/b", 500), ("/c", 500)], true),
         (worked, &[("/a", 502), ("/b", 502), ("/c", 502), ("/", 200)], true),
+        (worked, &[("/a.jpg", 500), ("/b.jpg", 500), ("/c.jpg", 500), ("/", 200)], false),
+        (&[("/", 200), ("/metrics", 404)], &[("/metrics", 500)], false),
         (worked, &[("/report", 400)], false),
         (worked, &[("/broken", 500)], false),
         (worked, &[("/broken", 502)], false),
@@ -106,6 +108,15 @@ fn an_app_that_turns_to_errors_is_down_but_one_failing_page_is_not() {
     for (first, repeated, expected) in rows {
         assert_eq!(ends_failing(first, repeated), expected, "{first:?} {repeated:?}");
     }
+}
+
+#[test]
+fn only_the_front_page_shows_at_once_that_it_has_recovered() {
+    let mut outage = vec![("/", 200)];
+    outage.extend([("/", 500); 9]);
+    assert!(ends_failing(&outage, &[("/robots.txt", 200)]));
+    assert!(!ends_failing(&outage, &[("/", 200)]));
+    assert!(!ends_failing(&outage, &[("/api", 200); 20]));
 }
 
 #[test]

@@ -659,6 +659,7 @@ fn is_end_of_work(reader: &Reader<'_>, pod: &Value, exit: &Value) -> bool {
         && times.is_some_and(|(end, start)| end - start >= MIN_WORK_SECONDS)
         && !services.any(|object| service::selects_pod(object, pod))
         && !service::declared_ports(pod).any(|port| port.has("hostPort"))
+        && pod.at("spec.hostNetwork") != true
 }
 
 /// A container that fails after hours, again and again. It counts until it has run twice as long as it did before.

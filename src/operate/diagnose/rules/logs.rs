@@ -217,16 +217,10 @@ fn missing_variable<'l>(container: &Value, lines: &[&'l str]) -> Option<&'l str>
 
 /// The values of a container's variables, then its arguments.
 fn settings(container: &Value) -> impl Iterator<Item = String> {
-    let variables = container
-        .list("env")
-        .iter()
-        .map(|one| one.text("value").to_owned());
-    variables.chain(
-        ["command", "args"]
-            .into_iter()
-            .flat_map(|key| container.list(key))
-            .map(plain),
-    )
+    let variables = container.list("env").iter();
+    let values = variables.map(|variable| variable.text("value").to_owned());
+    let arguments = ["command", "args"].map(|key| container.list(key));
+    values.chain(arguments.into_iter().flatten().map(plain))
 }
 
 struct LogLine<'r, 'a> {

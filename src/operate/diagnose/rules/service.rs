@@ -429,11 +429,7 @@ fn connect(reader: &Reader<'_>, pod: &Value, number: i64) -> Option<bool> {
 fn is_watched(reader: &Reader<'_>, service: &Value, port: &Value, pod: &Value) -> bool {
     let ready = pod.condition("Ready").unwrap_or(&Value::Null);
     ["LoadBalancer", "NodePort"].contains(&service.text("spec.type"))
-        && service
-            .list("spec.ports")
-            .iter()
-            .find(|entry| protocol(entry) == "TCP")
-            == Some(port)
+        && service.list("spec.ports").first() == Some(port)
         && reader.age(ready, "lastTransitionTime") >= Some(LISTEN_SECONDS)
 }
 

@@ -89,6 +89,11 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
     let services = routes::services(reader, &routes::of(reader, kind, route)?)?;
     let has_only_pods = !services.is_empty() && services.iter().all(service::has_selector);
 
+    let is_remote = |report: &Value| {
+        let reporter = reader.find(Kind::Node, "", report.text("source.host"));
+        reporter.is_some_and(|node| node::link(node).is_remote())
+    };
+    own.sort_by_key(|report| is_remote(report));
     for report in own {
         for backend in &services {
             let mut pods = service::ready_pods(reader, backend)?.into_iter();
@@ -108,10 +113,7 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
             }
             // The app's own site may well be served.
             let reporter = report.text("source.host");
-            let is_remote = reader
-                .find(Kind::Node, "", reporter)
-                .is_some_and(|node| node::link(node).is_remote());
-            if is_remote && reporter != pod.text("spec.nodeName") {
+            if is_remote(report) && reporter != pod.text("spec.nodeName") {
                 found.cause += &format!("; the remote node {reporter} reports this");
                 found = found.warning();
             }

@@ -309,13 +309,13 @@ impl<'r, 'a> Workload<'r, 'a> {
     fn evictions(&self) -> Vec<(i64, &'r str, &'r str)> {
         let now = self.reader.facts.now;
         let mut by_uid = BTreeMap::new();
-        for event in self
-            .reader
-            .events_with(pod::EVICTIONS, self.object.namespace())
-        {
+        let namespace = self.object.namespace();
+        for event in self.reader.events_with(pod::EVICTIONS, namespace) {
             let name = event.text("involvedObject.name");
-            let stem = name.rsplit_once('-').filter(|_| self.kind != Kind::Pod);
-            let creator = stem.map_or(name, |(stem, _)| stem);
+            let (stem, suffix) = name.rsplit_once('-').unwrap_or_default();
+            // Neither an ordinal nor a generated suffix has a vowel.
+            let is_made = self.kind != Kind::Pod && !suffix.contains(['a', 'e', 'i', 'o', 'u']);
+            let creator = if is_made { stem } else { name };
             if self.creators.iter().any(|own| own.name() == creator) {
                 let (node, message) = (event.text("source.host"), event.text("message"));
                 let uid = event.text("involvedObject.uid");

@@ -140,8 +140,9 @@ async fn evictions_count_although_their_pods_are_gone() {
                 .with(kind, "db", json!({"spec": spec, "status": status}))
                 .pod(owned_by(&kind.to_string(), "db"))
                 .pod(pod);
-            for index in 0..count {
-                let about = json!({"name": "db-0", "uid": index.to_string()});
+            for index in 0..count + 3 {
+                let name = if index < count { "db-0" } else { "db-debug" };
+                let about = json!({"name": name, "uid": index.to_string()});
                 let event = json!({"involvedObject": about, "reason": "Evicted", "message": message, "lastTimestamp": ago(9 + 90 * index)});
                 world = world.with(Kind::Event, &index.to_string(), event);
             }
@@ -156,10 +157,11 @@ async fn evictions_count_although_their_pods_are_gone() {
 
 #[tokio::test(start_paused = true)]
 async fn a_worker_may_end_with_success_unless_clients_miss_it() {
-    for (app, lasted, is_listed) in [("db", 60, false), ("db", 0, true), ("web", 60, true)] {
+    for (app, lasted) in [("db", 60), ("db", 0), ("web", 60), ("host", 60)] {
         let exit = json!({"exitCode": 0, "startedAt": ago(9 + lasted), "finishedAt": ago(9)});
         let status = json!({"conditions": [], "containerStatuses": [{"name": "main", "state": {"terminated": exit}}]});
-        let patch = json!({"metadata": {"labels": {"app": app}}, "status": status});
+        let patch = json!({"metadata": {"labels": {"app": app}}, "spec": {"hostNetwork": app == "host"}, "status": status});
+        let is_listed = (app, lasted) != ("db", 60);
         let problem = is_listed.then_some(("deployment/shop/db", Severity::Critical));
         let world = World::healthy().app("db", patch);
         world.expect_list(&Vec::from_iter(problem)).await;

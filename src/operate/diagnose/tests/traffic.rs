@@ -69,8 +69,14 @@ async fn a_report_ends_by_its_own_node_by_age_or_with_its_pod() {
             "10.42.0.1:8080 no longer fail",
         )
     };
+    let cabin = json!({"metadata": {"labels": {"sampan.io/link": "wan"}}});
+    let remote = current()
+        .node("cabin", "True")
+        .with(Kind::Node, "cabin", cabin);
+    let rest = "10.42.0.1:8080 keep failing with 502: no";
     for (world, is_listed) in [
         (current(), true),
+        (reported(remote, "cabin", 9, FAILING, rest), true),
         (recovered("pi", 30), false),
         (recovered("pi", 90), true),
         (recovered("far", 30), true),

@@ -340,6 +340,11 @@ impl Device {
             && self.peer_disk == Disk::Inconsistent
     }
 
+    /// Whether the end of the link would freeze a primary, here or on the peer.
+    pub fn freezes_without_link(&self) -> bool {
+        (self.primary || self.peer_primary) && self.is_synchronised()
+    }
+
     pub fn is_writable(&self) -> bool {
         self.primary && !self.frozen && self.disk == Disk::UpToDate
     }

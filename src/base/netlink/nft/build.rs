@@ -134,6 +134,17 @@ pub fn destination_port(port: u16) -> Vec<Expr> {
     ]
 }
 
+/// `th sport 80`
+pub fn source_port(port: u16) -> Vec<Expr> {
+    let load = Expr::Payload {
+        base: PayloadBase::Transport,
+        offset: 0,
+        len: 2,
+        to: FIRST_REGISTER,
+    };
+    vec![load, compare(CompareOp::Equal, port.to_be_bytes().to_vec())]
+}
+
 /// `th dport 8000-8080`
 pub fn destination_ports(ports: &RangeInclusive<u16>) -> Vec<Expr> {
     if ports.start() == ports.end() {

@@ -4,6 +4,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use sampan_installer::programs::command;
 use sampan_util::disk;
@@ -11,8 +12,8 @@ use sampan_util::disk;
 use super::files::{self, IMAGE, METADATA};
 use super::filesystem::DRBD_MAJOR;
 use super::{
-    COMMAND_TIMEOUT, Error, RUNTIME, at, firewall, make_directory, read_required, run, run_within,
-    status, unless_missing, write,
+    COMMAND_TIMEOUT, Error, MAX_POLL_INTERVAL, RUNTIME, at, firewall, make_directory,
+    read_required, run, run_within, status, unless_missing, write,
 };
 use crate::protocol::{Device, Link};
 
@@ -24,6 +25,8 @@ const DISK_OPTIONS: &str = "--fencing=resource-and-stonith --on-io-error=detach 
 /// A dead peer is noticed within 5 s, and one whose disk hangs within 30 s. The timeouts are in tenths of a second.
 /// With checksums, a rebuild does not write the empty part of a volume.
 const NET_OPTIONS: &str = "--protocol=C --ping-int=3 --ping-timeout=20 --timeout=25 --ko-count=12 --connect-int=3 --verify-alg=crc32c --csums-alg=sha256 --cram-hmac-alg=sha256";
+/// Longer than the pings of [`NET_OPTIONS`] take to notice a silent peer.
+const LINK_TIMEOUT: Duration = Duration::from_secs(8);
 /// At most 4 MiB wait for the disk. By default it is 160 MiB, which a slow disk completes in bursts that are minutes apart: it
 /// would count as hung, and the node's record would wait behind them.
 const QUEUE_LIMITS: [(&str, &str); 2] = [("max_sectors_kb", "128"), ("nr_requests", "32")];
@@ -282,10 +285,30 @@ impl Slot {
     /// Without `--force`, the two kernels would agree that the standby is outdated.
     pub(crate) fn disconnect(&self) -> Result<(), Error> {
         let arguments = read_required(&self.file("connection"))?;
+        if let Err(error) = self.let_link_time_out(arguments.starts_with("ipv4")) {
+            tracing::warn!(volume = self.volume, %error, "disconnecting without a wait for the app's flushes");
+        }
         run(&format!(
             "drbdsetup disconnect {} --force",
             arguments.rsplit_once(' ').unwrap_or_default().0
         ))
+    }
+
+    /// Ends a link as a pulled cable would, if that freezes the primary.
+    ///
+    /// DRBD 8.4 never completes a flush that the disk finishes during a freeze, and the device then hangs until a reboot. While
+    /// the link times out, the app waits for its writes, and its flushes end.
+    fn let_link_time_out(&self, is_ipv4: bool) -> Result<(), Error> {
+        let would_freeze =
+            || Ok::<_, Error>(self.observe()?.unwrap_or_default().freezes_without_link());
+        if would_freeze()? {
+            firewall::silence(port(self.number), is_ipv4)?;
+        }
+        let started = Instant::now();
+        while would_freeze()? && started.elapsed() < LINK_TIMEOUT {
+            std::thread::sleep(MAX_POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     pub(crate) fn initialise(&self) -> Result<(), Error> {

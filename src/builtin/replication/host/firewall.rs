@@ -12,12 +12,12 @@ fn table(family: Family, port: u16) -> Table {
     Table::new(family, format!("sampan-replica-{port}"))
 }
 
+fn family(is_ipv4: bool) -> Family {
+    if is_ipv4 { Family::Ip } else { Family::Ip6 }
+}
+
 pub(super) fn restrict(port: u16, peer: IpAddr) -> Result<(), Error> {
-    let family = if peer.is_ipv4() {
-        Family::Ip
-    } else {
-        Family::Ip6
-    };
+    let family = family(peer.is_ipv4());
     let rule = Rule::new()
         .with(build::protocol(build::TCP))
         .with(build::destination_port(port))
@@ -27,6 +27,21 @@ pub(super) fn restrict(port: u16, peer: IpAddr) -> Result<(), Error> {
             false,
         ))
         .verdict(Verdict::Drop);
+    install(&table(family, port), vec![rule])
+}
+
+/// Drops what the peer sends too, on the connections that either side has opened. [`restrict`] ends that.
+pub(super) fn silence(port: u16, is_ipv4: bool) -> Result<(), Error> {
+    let rules = [build::source_port(port), build::destination_port(port)].map(|port| {
+        Rule::new()
+            .with(build::protocol(build::TCP))
+            .with(port)
+            .verdict(Verdict::Drop)
+    });
+    install(&table(family(is_ipv4), port), rules.into())
+}
+
+fn install(table: &Table, input: Vec<Rule>) -> Result<(), Error> {
     let mut rules = Ruleset::default();
     rules.chain(
         "input",
@@ -36,15 +51,15 @@ pub(super) fn restrict(port: u16, peer: IpAddr) -> Result<(), Error> {
                 Hook::Input,
                 priority::FILTER,
             )),
-            rules: vec![rule],
+            rules: input,
         },
     );
 
     // The reload of a host firewall can flush all tables.
-    let (mut kernel, table) = (Connection::open()?, table(family, port));
-    match kernel.holds(&table, &rules) {
+    let mut kernel = Connection::open()?;
+    match kernel.holds(table, &rules) {
         Ok(true) => Ok(()),
-        _ => kernel.commit(&rules.replace(&table)),
+        _ => kernel.commit(&rules.replace(table)),
     }
 }
 

@@ -95,9 +95,14 @@ def a_copy_that_stays_away_is_rebuilt(database: Database) -> None:
 def a_comparison_finds_a_changed_block(database: Database) -> None:
     primary, standby = database.pair()
     standby.run(f"dd if=/dev/urandom of={image_of(database)} bs=4k seek=32000 count=1 conv=notrunc,fsync")
+    # Overwrites end in flushes without data, which a sudden disconnection would leave hanging.
+    statements = "(echo 'PRAGMA journal_mode=OFF; CREATE TABLE t AS SELECT 0 AS n;'; yes 'UPDATE t SET n = n + 1;') 2>/dev/null"
+    writer = primary.run(f"{statements} | sqlite3 {database.path()}/busy >/dev/null 2>&1 & echo $!")
     set_spec(database, compareEverySeconds=10)
     wait("the difference is recorded", lambda: database.volumes()[0]["status"]["differed"])
     set_spec(database, compareEverySeconds=None)
+    wait("the standby is moved aside", lambda: not database.volumes()[0]["status"]["replication"].get("rejected"))
+    primary.run(f"kill {writer} && rm {database.path()}/busy")
     wait("the standby is built anew", lambda: "then promote this copy" in database.volumes()[0]["status"]["message"])
     standby.run(f"ls {image_of(database).replace('/volume.img', '.replaced-*/volume.img')}")
     database.cluster.sampan(f"volume promote {database.name} --node {primary.name} --yes")

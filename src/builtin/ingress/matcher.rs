@@ -110,6 +110,16 @@ impl Matcher {
         }
     }
 
+    /// Whether its conditions on the path allow `/`.
+    pub(crate) fn allows_root(&self) -> bool {
+        match self {
+            Self::Path(wanted) => wanted.matches(b"/"),
+            Self::All(parts) => parts.iter().all(Self::allows_root),
+            Self::Any(parts) => parts.iter().any(Self::allows_root),
+            _ => true,
+        }
+    }
+
     /// The ranges of `ClientIP` under a negation.
     pub(crate) fn negated_ranges(&self, is_negated: bool) -> Vec<Ranges> {
         match self {

@@ -271,8 +271,8 @@ impl Table {
         })
     }
 
-    /// Each host with each object that gets requests for it.
-    pub(crate) fn served_hosts(&self) -> Vec<(&str, &Source)> {
+    /// Each host with each route that gets requests for it.
+    pub(crate) fn served_hosts(&self) -> Vec<(&str, &Route)> {
         let mut all = Vec::from_iter(self.virtual_hosts.routes());
         for (listener, hosts) in &self.routes {
             for (host, routes) in hosts.iter() {
@@ -281,7 +281,7 @@ impl Table {
         }
         all.retain(|(listener, host, route)| self.is_serving(*listener, host, route));
         let served = all.into_iter();
-        Vec::from_iter(served.map(|(_, host, route)| (host, &route.origin.source)))
+        Vec::from_iter(served.map(|(_, host, route)| (host, route)))
     }
 
     /// 2 if one of the routes that `is_meant` names this host, 1 if one has a wildcard for it, else 0.

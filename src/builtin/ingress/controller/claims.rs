@@ -21,6 +21,25 @@ pub(crate) struct Claims<'a> {
     owners: BTreeMap<&'a str, &'a Source>,
 }
 
+/// What a route has to do with a host.
+#[derive(Clone, Copy)]
+enum Interest {
+    /// It serves `/`.
+    Root,
+    /// It serves another path.
+    Path,
+    /// It wants a certificate.
+    Certificate,
+}
+
+/// Whether a route has had its hosts since its creation. An alias or a Gateway can change them without a new generation.
+fn has_original_hosts(route: &Source, object: &ObjectMeta) -> bool {
+    let mut annotations = object.annotations.iter().flatten();
+    object.generation == Some(1)
+        && ["Ingress", "IngressRoute"].contains(&route.kind)
+        && !annotations.any(|(key, _)| key.to_ascii_lowercase().contains("server-alias"))
+}
+
 impl<'a> Claims<'a> {
     pub(crate) fn new(
         compiled: &'a Compiled,
@@ -40,18 +59,31 @@ impl<'a> Claims<'a> {
 
         let mut candidates = Vec::new();
         for (host, route) in compiled.table.served_hosts() {
-            claims.served.entry(route).or_default().insert(host);
-            candidates.push((host, route, false));
+            let source = &route.origin.source;
+            claims.served.entry(source).or_default().insert(host);
+            let interest = if route.matcher.allows_root() {
+                Interest::Root
+            } else {
+                Interest::Path
+            };
+            candidates.push((host, source, interest));
         }
         for request in &compiled.hosts.requests {
             if let Some(route) = claims.route(request) {
                 let hosts = request.hosts.iter();
-                candidates.extend(hosts.map(|host| (host.as_str(), route, true)));
+                candidates.extend(hosts.map(|host| (host.as_str(), route, Interest::Certificate)));
             }
         }
-        candidates.sort_by_cached_key(|&(_, route, only_names_it)| {
-            let created = claims.object(route).map(|own| &own.creation_timestamp);
-            (only_names_it, created, route)
+        candidates.sort_by_cached_key(|&(_, route, interest)| {
+            let object = claims.object(route);
+            let is_unchanged = object.is_some_and(|object| has_original_hosts(route, object));
+            let rank = match interest {
+                Interest::Root => 0,
+                Interest::Path if is_unchanged => 0,
+                Interest::Path => 1,
+                Interest::Certificate => 2,
+            };
+            (rank, object.map(|object| &object.creation_timestamp), route)
         });
         for (host, route, _) in candidates {
             claims.owners.entry(host).or_insert(route);
@@ -68,7 +100,8 @@ impl<'a> Claims<'a> {
         self.routes.get(&request.route.uid).copied()
     }
 
-    /// The oldest route that serves the host, or else the oldest that wants a certificate for it.
+    /// The oldest route that serves the host, or else the oldest that wants a certificate for it. An old route can be
+    /// given a path of any host, so one that was changed comes last unless it serves `/`.
     pub(super) fn owner(&self, host: &str) -> Option<&'a Source> {
         self.owners.get(host).copied()
     }

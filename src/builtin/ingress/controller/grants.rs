@@ -15,8 +15,9 @@ pub(crate) use plan::plan;
 
 const CONTROLLER_USER: &str = "sampan:server:ingress-controller";
 const RBAC: &str = "rbac.authorization.k8s.io";
-/// The status codes of a write that may succeed when it is repeated as it is.
-const TRANSIENT: [u16; 4] = [409, 429, 503, 504];
+/// The status codes with which admission refuses a write. After others, such as the 500 of a webhook that is down, the
+/// write is repeated.
+const REFUSALS: [u16; 3] = [400, 403, 422];
 
 /// The rules of our Role in each namespace. The first is for the nodes on the LAN.
 pub(crate) type Rules = BTreeMap<String, Vec<PolicyRule>>;
@@ -81,7 +82,7 @@ async fn withdraw(
         return Ok(());
     };
 
-    let is_refused = |code| !TRANSIENT.contains(&code);
+    let is_refused = |code| REFUSALS.contains(&code);
     let is_remote = |rule: &&PolicyRule| rule.verbs == ["serve"];
     let of_remote_nodes = retained.iter().filter(is_remote);
     if of_remote_nodes.eq(current.iter().filter(is_remote))

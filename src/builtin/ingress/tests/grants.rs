@@ -178,6 +178,22 @@ fn no_route_releases_the_key_of_another_namespaces_host() {
 }
 
 #[test]
+fn an_old_route_does_not_get_a_hosts_key_by_adding_a_path() {
+    for (generation, serve_on, expected) in [
+        (2, Some("*"), "shed"),
+        (2, None, "shed"),
+        // It has had the host first.
+        (1, Some("van"), "van"),
+    ] {
+        let mut old = route("old", "bank.lan", "/x", json!([{}]));
+        old["metadata"]["generation"] = generation.into();
+        let old = placed("guest", serve_on, old);
+        let outcome = Outcome::of(&[issued("sampan-tls-bank.lan"), old, bank()]);
+        assert_eq!(outcome.holders(BANK_KEY), expected, "{generation}");
+    }
+}
+
+#[test]
 fn the_loser_of_a_conflict_releases_only_the_keys_of_what_it_still_serves() {
     let tls = json!([{"hosts": ["bank.lan"], "secretName": "lost"}, {"hosts": ["own.lan"], "secretName": "own"}]);
     let rules = ["bank.lan Prefix / web", "own.lan Prefix / web"];
@@ -290,6 +306,7 @@ async fn a_withdrawal_goes_through_when_the_grant_fails() {
         (None, Some("van")),
         (Some(Reason::Forbidden), None),
         (Some(Reason::Conflict), Some("shed van")),
+        (Some(Reason::InternalError), Some("shed van")),
     ] {
         let (server, stop) = (FakeServer::new(), Shutdown::new());
         let metadata = json!({"namespace": "home", "name": crate::NODE_USER});

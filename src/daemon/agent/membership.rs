@@ -18,7 +18,7 @@ use sampan_cluster::renew::RenewalTask;
 use sampan_cluster::tunnel::{Agent, LocalTargets};
 use sampan_cluster::{identity, servers};
 use sampan_config::Settings;
-use sampan_kubelet::images::protocol::Broker;
+use sampan_kubelet::images::protocol::{Broker, QuerySubject};
 use sampan_net::ServerIdentity;
 use sampan_pki::authority::LeafSpec;
 use sampan_pki::server::ServerPki;
@@ -216,6 +216,13 @@ impl Membership {
             let (membership, node) = (Arc::clone(&membership), node.clone());
             Box::pin(async move {
                 match &membership.server {
+                    // Every start of a container asks this, and a connection of its own would cost four times the bytes.
+                    ServerLocation::Remote(joined)
+                        if matches!(query.subject, QuerySubject::Resolution) =>
+                    {
+                        let response = joined.kubelet.get_path(&query.to_path()).await;
+                        response.map(sampan_net::full)
+                    }
                     ServerLocation::Remote(joined) => {
                         joined.kubelet.stream_path(&query.to_path()).await
                     }

@@ -158,7 +158,9 @@ impl ProbeSchedule {
             let failures = self.record_nodes(probed);
             let has_probed = self.latest.nodes.is_some();
             self.remote_nodes = if has_probed { remote_nodes } else { Vec::new() };
-            self.nodes_due = Some(now + ttl(settings.link, NODES_TTL, failures));
+            // Before the pod network is up nothing is sent, which must not pass for a good result that lasts hours.
+            let is_settled = has_probed || settings.link != NodeLink::Metered;
+            self.nodes_due = is_settled.then(|| now + ttl(settings.link, NODES_TTL, failures));
         }
         let listed = Resolvers::read(settings);
         let is_same = self

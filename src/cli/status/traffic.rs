@@ -61,7 +61,7 @@ fn describe(traffic: &Traffic, allowance: Option<u64>) -> String {
     causes.push((rest, "apps, registries, backups, keepalives and all else"));
     causes.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
     for (bytes, title) in causes.into_iter().filter(|(bytes, _)| *bytes > 0) {
-        text += &format!("\n  {:.1} MB for {title}", megabytes(bytes));
+        text += &format!("\n  {:.2} MB for {title}", megabytes(bytes));
     }
     text
 }

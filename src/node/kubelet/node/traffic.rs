@@ -265,6 +265,8 @@ impl Reporter {
 
         let is_due = self.reported.as_ref().is_none_or(|(at, reported)| {
             at.elapsed() >= REPORT_INTERVAL
+                // The very first report is empty, and would stand for an hour.
+                || reported.bytes == 0
                 || count.month != reported.month
                 || count.bytes.abs_diff(reported.bytes) >= REPORT_BYTES
         });

@@ -121,7 +121,8 @@ impl Copies {
             .last_of(&volume.name)
             .filter(|last| compare(last) != Some(Ordering::Greater) && !is_later(last));
 
-        // A restored copy of the cluster has gone on from where this directory stopped.
+        // A restored copy of the cluster may have gone on from that snapshot, or from where this directory stopped.
+        let missed = missed.map(|missed| own.last_successor(missed));
         let heads = own.heads(|snapshot| snapshot.volume == volume.name);
         let mut continued = heads.filter(|head| compare(head) == Some(Ordering::Less));
         if let Some(snapshot) = missed.or_else(|| position.and(continued.next())) {
@@ -132,6 +133,17 @@ impl Copies {
         (!run.is_empty()).then(|| {
             let listed = own.run_of(&volume.name, run).map(NewerSnapshot::of);
             listed.unwrap_or_else(|| NewerSnapshot::unlisted(run))
+        })
+    }
+
+    /// The last snapshot of the same volume that is proven newer than this one, or else this one.
+    fn last_successor<'a>(&'a self, snapshot: &'a Snapshot) -> &'a Snapshot {
+        let heads = self.heads(|head| head.volume == snapshot.volume);
+        heads.fold(snapshot, |newest, head| {
+            match self.compare(DataCopy::Snapshot(head), DataCopy::Snapshot(newest)) {
+                Some(Ordering::Greater) => head,
+                _ => newest,
+            }
         })
     }
 

@@ -12,6 +12,7 @@ use super::presence::Presence;
 use super::selection::Selection;
 use crate::local_storage::inventory::{Reason, UnusedVolume};
 use crate::local_storage::trash::TrashedVolume;
+use crate::repository::lineage;
 use crate::repository::listing::{Listing, check_readable};
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::{CLUSTER, Snapshot};
@@ -195,7 +196,8 @@ impl Copies {
         if is_behind
             && !selection.needs_snapshot()
             && let Some(missed) = self.run_of(&snapshot.volume, &snapshot.behind)
-            && !missed.is_foreign(&self.cluster)
+            && (!missed.is_foreign(&self.cluster)
+                || lineage::includes(&missed.cluster, &self.cluster))
         {
             snapshot = missed.clone();
         }

@@ -92,7 +92,7 @@ fn a_directory_is_behind_a_snapshot_that_it_has_not_seen() {
     let restored = [("a", 10), ("a/b", 20)];
     let twins = [("a", 10), ("a/b", 20), ("a", 30)];
     #[rustfmt::skip]
-    let cases: [(&str, History, _, &str); 12] = [
+    let cases: [(&str, History, _, &str); 14] = [
         ("a", &[], None, ""),
         ("a", &[("a", 10), ("a", 20)], Some(at("a", 20)), ""),
         ("a", &[("a", 10), ("a", 20)], Some(at("a", 10)), "20"),
@@ -102,6 +102,9 @@ fn a_directory_is_behind_a_snapshot_that_it_has_not_seen() {
         ("a/b/c", &restored, Some(at("a", 10)), "20"),
         // The first machine starts its old service again.
         ("a", &restored, Some(at("a", 10)), "20"),
+        // Its card is also from before its last snapshot.
+        ("a", &restored, Some(at("a", 5)), "20"),
+        ("a", &twins, Some(at("a", 5)), "30"),
         // Both run, and each has gone on by itself.
         ("a", &twins, Some(at("a", 30)), ""),
         ("a/b", &twins, Some(at("a/b", 20)), ""),
@@ -178,6 +181,17 @@ fn a_volume_stays_on_its_branch_until_the_owner_chooses() {
     copies.snapshots[3].behind.clear();
     assert!(contested(&copies.snapshots, "a").is_empty());
     assert_eq!(choice(&copies, Some(&volume("photos"))), "40");
+}
+
+#[test]
+fn a_card_from_before_a_restore_of_the_cluster_gets_what_that_has_written() {
+    let mut copies = repository("a", &[("a", 10), ("a/b", 20), ("a", 30)]);
+    let own_branch = copies
+        .snapshots
+        .iter_mut()
+        .find(|snapshot| snapshot.id == "30");
+    own_branch.unwrap().behind = "20".to_owned();
+    assert_eq!(choice(&copies, Some(&volume("photos"))), "20 or 30");
 }
 
 #[test]

@@ -148,7 +148,9 @@ pub(crate) fn check_is_mounted(volume: &Volume) -> anyhow::Result<()> {
 pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
     anyhow::ensure!(
         !volume.awaits_recovery(),
-        "it waits to be restored; see `sampan volume list`"
+        "it waits to be restored; `sampan volume restore {} -n {}` does that",
+        volume.claim.name,
+        volume.claim.namespace
     );
     fstab::check_volume(&volume.path)?;
     let status = volume.status();

@@ -415,7 +415,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
                 )
             });
             return Some(format!(
-                "no existing Service is named in that line or in the container's settings{}",
+                "no existing Service is named in its log or in the container's settings{}",
                 upstream.unwrap_or_default()
             ));
         };

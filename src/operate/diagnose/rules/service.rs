@@ -509,7 +509,7 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
                     "declares that port only for another protocol: set the same protocol on the Service's port"
                 }
                 (_, Some(false)) if is_declared => {
-                    "refuses connections on that port, which it declares: its program may listen on 127.0.0.1 only, on another port, or not until that feature is configured"
+                    "refuses connections on that port, which it declares: its program may listen on 127.0.0.1 only, on another port, or not at all"
                 }
                 (_, Some(false)) if declared.clone().next().is_none() => {
                     "refuses connections on that port: its program listens on another port, or on 127.0.0.1 only"

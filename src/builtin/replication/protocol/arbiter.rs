@@ -156,8 +156,9 @@ fn reject(state: &State) -> Proposal {
     } else {
         GRACE
     };
-    // The kernel resynchronises marked blocks only after the primary has been alone.
-    let decision = if state.is_difference_from_growth() {
+    // The kernel resynchronises marked blocks only after the primary has been alone. Marks that appear in a comparison are
+    // its findings, whatever a standby that has just grown takes them for.
+    let decision = if primary.link != Link::Comparing && state.is_difference_from_growth() {
         Decision::Enter(Mode::IsolatingPrimary)
     } else {
         Decision::RejectStandby

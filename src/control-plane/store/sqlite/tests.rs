@@ -242,9 +242,8 @@ async fn a_crash_loses_volatile_values_but_never_reuses_revisions() {
 }
 
 #[tokio::test]
-async fn volatile_values_reach_the_disk_lazily_and_with_durable_ones() {
+async fn volatile_values_reach_the_disk_lazily() {
     let directory = Directory::new("lazy");
-    let after = Directory::new("lazy-after");
     let (store, _) = open(&directory.0, |options| {
         options.volatile_delay = Duration::from_millis(20)
     });
@@ -252,38 +251,43 @@ async fn volatile_values_reach_the_disk_lazily_and_with_durable_ones() {
         .commit(put("/v", Expect::Absent, "1", Class::Volatile))
         .await
         .unwrap();
-    store
-        .commit(put("/gone", Expect::Absent, "1", Class::Volatile))
-        .await
-        .unwrap();
-    store
-        .commit(delete("/gone", Expect::Any, Class::Volatile))
-        .await
-        .unwrap();
-    let written = || {
-        let connection = rusqlite::Connection::open(directory.0.join("state.db")).unwrap();
-        connection
-            .query_row("SELECT count(*) FROM log", [], |row| row.get::<_, i64>(0))
-            .unwrap()
-    };
     for _ in 0..500 {
-        if written() == 1 {
+        if written_rows(&directory) == 1 {
             break;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(written(), 1);
-    store
-        .commit(put("/v", Expect::Any, "2", Class::Volatile))
-        .await
-        .unwrap();
-    store
-        .commit(put("/d", Expect::Absent, "1", Class::Durable))
-        .await
-        .unwrap();
+    assert_eq!(written_rows(&directory), 1);
+}
+
+#[tokio::test]
+async fn only_the_last_volatile_values_reach_the_disk_with_a_durable_one() {
+    let directory = Directory::new("along");
+    let after = Directory::new("along-after");
+    let (store, _) = open(&directory.0, |options| {
+        options.volatile_delay = Duration::from_secs(3600)
+    });
+    for write in [
+        put("/v", Expect::Absent, "1", Class::Volatile),
+        put("/gone", Expect::Absent, "1", Class::Volatile),
+        delete("/gone", Expect::Any, Class::Volatile),
+        put("/v", Expect::Any, "2", Class::Volatile),
+        put("/d", Expect::Absent, "1", Class::Durable),
+    ] {
+        store.commit(write).await.unwrap();
+    }
+    assert_eq!(written_rows(&directory), 2);
+
     crash_copy(&directory.0, &after.0);
     let (_reopened, sink) = open(&after.0, |_| {});
     assert_eq!(sink.state.lock().unwrap()["/v"].1, b"2");
+}
+
+fn written_rows(directory: &Directory) -> i64 {
+    let connection = rusqlite::Connection::open(directory.0.join("state.db")).unwrap();
+    connection
+        .query_row("SELECT count(*) FROM log", [], |row| row.get(0))
+        .unwrap()
 }
 
 #[tokio::test]

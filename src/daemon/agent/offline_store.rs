@@ -19,11 +19,14 @@ use sampan_ingress::node_view::{self, Reducer};
 use sampan_util::{Shutdown, disk, task};
 use serde::de::IgnoredAny;
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
 
 /// Below the agent's directory.
 pub(super) const DIRECTORY: &str = "offline-cache";
 /// Changes come in bursts; only the last state of an object is written.
 const FLUSH_DELAY: Duration = Duration::from_secs(2);
+/// Written without that delay. Their rules outlast the process, so a start from an older cache would put older rules back.
+const URGENT: [&str; 3] = ["endpointslices_", "networkpolicies_", "services_"];
 /// Removed with the last Pod that names them.
 const SENSITIVE: [&str; 3] = ["configmaps", "secrets", "tokens"];
 /// Removed with the last Role that gives them to this node.
@@ -39,6 +42,10 @@ impl Query {
         let hash = hash(&format!("{name} {details}"));
         let name = &name[..name.floor_char_boundary(NAME_PREFIX)];
         Self(format!("{resource}_{namespace}_{name}_{hash}").replace('/', "-"))
+    }
+
+    fn is_urgent(&self) -> bool {
+        URGENT.iter().any(|start| self.0.starts_with(start))
     }
 }
 
@@ -238,12 +245,36 @@ impl OfflineStore {
         let mut is_last = false;
         while !is_last {
             tokio::select! {
-                () = async { self.changed.notified().await; tokio::time::sleep(FLUSH_DELAY).await } => {}
+                () = self.changed.notified() => self.await_burst(&shutdown).await,
                 () = shutdown.wait() => {}
             }
             is_last = shutdown.is_triggered();
             let store = Arc::clone(&self);
             let _flushed = task::spawn_blocking(move || store.flush()).await;
+        }
+    }
+
+    /// Waits for [`FLUSH_DELAY`], and meanwhile writes the urgent changes.
+    async fn await_burst(self: &Arc<Self>, shutdown: &Shutdown) {
+        let end = Instant::now() + FLUSH_DELAY;
+        loop {
+            let urgent = Vec::from_iter(self.pending().extract_if(|query, _| query.is_urgent()));
+            for (query, changes) in urgent {
+                let store = Arc::clone(self);
+                let _saved = task::spawn_blocking(move || store.save(&query, &changes)).await;
+            }
+            tokio::select! {
+                biased;
+                () = shutdown.wait() => return,
+                () = sleep_until(end) => return,
+                () = self.changed.notified() => {}
+            }
+        }
+    }
+
+    fn save(&self, query: &Query, changes: &Changes) {
+        if let Err(error) = write(&self.root.join(&query.0), changes) {
+            tracing::warn!(%query, %error, "failed to update the offline cache");
         }
     }
 
@@ -273,9 +304,7 @@ impl OfflineStore {
             let removes = changes.is_whole || changes.files.values().any(Option::is_none);
             has_lost_pods |= removes && query.0.starts_with("pods_");
             has_new_roles |= query.0.starts_with("roles_") || is_of_own_node(&query.0);
-            if let Err(error) = write(&self.root.join(&query.0), &changes) {
-                tracing::warn!(%query, %error, "failed to update the offline cache");
-            }
+            self.save(&query, &changes);
         }
         let prune = || {
             if has_lost_pods {
@@ -552,6 +581,30 @@ mod tests {
             store.flush();
             assert_eq!(store.read(&query).await.unwrap(), objects);
         }
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_rules_are_made_from_is_written_at_once() {
+        let root = std::env::temp_dir().join(format!("sampan-offline-{}", rand::random::<u64>()));
+        let store = OfflineStore::new(root.clone());
+        let stop = Shutdown::new();
+        let check = async {
+            for resource in ["pods", "services", "endpointslices", "networkpolicies"] {
+                let query = Query::new(resource, "", "", "");
+                store.replace(&query, &[]);
+                tokio::time::sleep(FLUSH_DELAY / 100).await;
+                assert_eq!(
+                    store.read(&query).await.is_some(),
+                    resource != "pods",
+                    "{resource}"
+                );
+            }
+            tokio::time::sleep(FLUSH_DELAY).await;
+            assert!(store.read(&Query::new("pods", "", "", "")).await.is_some());
+            stop.trigger();
+        };
+        tokio::join!(Arc::clone(&store).run(stop.clone()), check);
         fs::remove_dir_all(root).unwrap();
     }
 }

@@ -676,6 +676,8 @@ impl Front {
             aggregation: Some(self.aggregation),
             rotation: Some(self.rotation),
             ingress_view: sampan_ingress::node_view::reducer,
+            remote_ingress_view: sampan_ingress::header_tokens::withholder,
+            objects: self.server.core().clone(),
             routes,
             authorities_pem: keys.server_ca.subscribe(),
             public_address: public,

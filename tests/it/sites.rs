@@ -197,6 +197,7 @@ fn a_site_serves_itself_and_is_not_confused_with_another() {
         wait_for_readiness(server, app, "False");
     }
     keys_stay_at_home(server, &first);
+    header_tokens_stay_at_home(server, &first);
     credentials_stay_at_home(server, &first);
 
     // A neighbour that has really failed does not count.
@@ -365,6 +366,33 @@ fn credentials_stay_at_home(server: &Sampan, shed: &Node) {
         let stored = shed.shell(&format!("cat {}/helmchartconfigs_*/*", cache.display()))?;
         holds(is_reduced(&stored), &stored)
     });
+}
+
+fn header_tokens_stay_at_home(server: &Sampan, shed: &Node) {
+    server.apply(
+        "---
+{apiVersion: traefik.io/v1alpha1, kind: Middleware, metadata: {name: token}, spec: {headers: {customRequestHeaders: {X-Api-Key: hunter2}}}}",
+    );
+    let uses_it = "traefik.ingress.kubernetes.io/router.middlewares=default-token@kubernetescrd";
+    run(&mut server.kubectl(&format!("annotate ingress door {uses_it}")));
+
+    let cache = shed.sampan.data_dir.join("agent/offline-cache");
+    let request = "curl -sk -m 5 --noproxy '*' -o /dev/null -w '%{http_code}' --resolve door.home.test:443:127.0.0.1 https://door.home.test";
+    let wait_for = |code: &str, has_token: bool| {
+        eventually(&format!("the route answers {code}"), || {
+            let seen = shed.shell(&format!(
+                "{request} && cat {}/middlewares_*/*",
+                cache.display()
+            ))?;
+            holds(
+                seen.starts_with(code) && seen.contains("hunter2") == has_token,
+                &seen,
+            )
+        });
+    };
+    wait_for("503", false);
+    run(&mut server.kubectl("annotate middleware token sampan.io/serve-on=shed-*"));
+    wait_for("200", true);
 }
 
 fn keys_stay_at_home(server: &Sampan, shed: &Node) {

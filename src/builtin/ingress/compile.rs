@@ -59,6 +59,8 @@ pub(crate) struct Compiled {
     pub(crate) secrets_by_source: BTreeMap<Source, BTreeSet<ObjectKey>>,
     /// For each source's Secrets of another namespace: the object there that names them.
     pub(crate) secret_lenders: BTreeMap<Source, BTreeMap<ObjectKey, Source>>,
+    /// The Middlewares and routes that add a token to requests.
+    pub(crate) token_holders: BTreeSet<Source>,
     /// The address that the user wants from the pool, or `none`.
     pub(crate) address: Option<String>,
     pub(crate) entry_points: EntryPoints,

@@ -22,6 +22,7 @@ mod entry_points;
 mod events;
 mod fields;
 mod filters;
+pub mod header_tokens;
 mod hosts;
 mod htpasswd;
 pub mod issuing;
@@ -40,6 +41,7 @@ mod ranges;
 pub mod reservation;
 mod routes;
 mod secrets;
+mod serve_on;
 mod settings;
 mod sources;
 #[cfg(test)]

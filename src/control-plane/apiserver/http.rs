@@ -92,6 +92,9 @@ pub struct FrontConfig {
     pub rotation: Option<Arc<Rotation>>,
     /// What the nodes' ingress gets of its settings.
     pub ingress_view: redact::IngressView,
+    pub remote_ingress_view: redact::RemoteIngressView,
+    /// For looking up which nodes are remote.
+    pub objects: Arc<dyn crate::auth::source::ObjectSource>,
     /// Further fixed routes, served behind authentication and authorization.
     pub routes: axum::Router,
     /// The CA that signs serving certificates, which joining nodes may read without credentials.

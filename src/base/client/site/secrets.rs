@@ -23,7 +23,8 @@ pub fn rule(pattern: &str, secrets: Vec<String>) -> PolicyRule {
     }
 }
 
-fn matches(pattern: &str, node: &str) -> bool {
+/// Whether a pattern names this node.
+pub fn matches(pattern: &str, node: &str) -> bool {
     match pattern.strip_suffix('*') {
         Some(start) => node.starts_with(start),
         None => pattern == node,

@@ -89,6 +89,11 @@ impl Filter for Modifier {
 }
 
 fn modifier(spec: Field<'_>, is_for_response: bool) -> ChainResult {
+    // What follows a withheld token is not read, and must not be reported as unsupported.
+    let mut headers = spec.members().flat_map(Field::items);
+    if headers.any(|header| crate::header_tokens::is_withheld(header.get("value").value)) {
+        spec.accept();
+    }
     let pair = |item: Field<'_>| {
         let name = item.get("name").required()?;
         if !is_header_name(&name) {

@@ -90,6 +90,10 @@ impl Filter for SetHeaders {
 
 /// Long values, such as a content security policy, are often written as a block of YAML.
 pub(super) fn value(field: Field<'_>) -> Result<Option<String>, Problem> {
+    // Like a withheld Secret, this closes the route, and the controller reports it.
+    if crate::header_tokens::is_withheld(field.value) {
+        return Err(Problem::Loading(field.name.to_owned()));
+    }
     field.parse("a header value", |text| {
         let line = text.replace(['\r', '\n'], " ");
         (!line.contains(|c: char| c.is_control() && c != '\t')).then_some(line)

@@ -337,3 +337,13 @@ async fn a_withdrawal_goes_through_when_the_grant_fails() {
         stop.trigger();
     }
 }
+
+#[test]
+fn a_warning_names_the_remote_nodes_without_a_header_token() {
+    let spec = "headers: {customRequestHeaders: {X-Api-Key: hunter2}}";
+    let outcome =
+        |serve_on| Outcome::of(&behind("api", spec).map(|object| placed("home", serve_on, object)));
+    outcome(None).warns("api SecretWithheld", "nodes shed, van,");
+    outcome(Some("sh*")).warns("api SecretWithheld", "nodes van,");
+    assert_eq!(outcome(Some("")).warnings, [""; 0]);
+}

@@ -86,3 +86,37 @@ fn a_node_gets_no_credential_and_every_setting_that_it_uses() {
         assert_eq!(reduced(&sent), sent);
     }
 }
+
+#[test]
+fn a_remote_node_gets_a_header_token_only_if_it_is_named() {
+    let filters =
+        "filters: [{requestHeaderModifier: {add: [{name: HEADER, value: hunter2}], remove: [a]}}]";
+    for (kind, spec) in [
+        (
+            "Middleware",
+            "Headers: {CustomRequestHeaders: {HEADER: hunter2}}".to_owned(),
+        ),
+        ("HTTPRoute", format!("rules: [{{{filters}}}]")),
+        (
+            "GRPCRoute",
+            format!("rules: [{{backendRefs: [{{{filters}}}]}}]"),
+        ),
+    ] {
+        let withhold =
+            crate::header_tokens::withholder(&format!("{}s", kind.to_lowercase())).unwrap();
+        for (header, is_token) in [
+            ("Authorization", true),
+            ("x-api-KEY", true),
+            ("X-Keycloak-Realm", false),
+        ] {
+            let mut whole = custom(kind, "api", &spec.replace("HEADER", header));
+            whole["metadata"]["annotations"] = json!({
+                "sampan.io/serve-on": "shed-*", "last-applied": whole.to_string(), "konghq.com/plugins": "login",
+            });
+            assert_eq!(withhold(whole.clone(), "shed-1"), whole);
+            let sent = withhold(whole, "van").to_string();
+            assert_eq!(sent.contains("hunter2"), !is_token, "{sent}");
+            assert!(sent.contains("login"), "{sent}");
+        }
+    }
+}

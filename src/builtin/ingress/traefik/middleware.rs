@@ -62,6 +62,9 @@ fn nested(
 ) -> ChainResult {
     let object = super::find(Kind::Middleware, name, namespace, compiler)?;
     let source = Kind::Middleware.source(&object);
+    if crate::header_tokens::has_token(&object.spec) {
+        compiler.out.token_holders.insert(source.clone());
+    }
     let document = Document::new(&object.spec);
     compiler.inside(&source, |compiler| {
         let mut members = document.root().members().filter(|field| field.exists());

@@ -1,10 +1,14 @@
 //! Reduces Pods, Secrets and the settings of the ingress to what a node's components need of them. RBAC can limit neither fields nor types.
 
+use k8s_openapi::api::core::v1::Node;
 use sampan_api::meta::text;
-use sampan_api::{ResourceDef, UserInfo};
+use sampan_api::{Reason, ResourceDef, Status, UserInfo};
 use sampan_client::node_trust::{ROUTE_SECRET_TYPES, is_component_user};
+use sampan_client::{Resource as _, site};
 use serde_json::{Value, json};
 
+use super::FrontConfig;
+use crate::auth::revocation::node_of;
 use crate::registry::node_view::{IDENTITY, copy, peer};
 use crate::request::Reply;
 
@@ -12,6 +16,43 @@ const INGRESS_USER: &str = "sampan:agent:ingress";
 
 /// Returns the function that reduces the objects of the resource with this plural, unless the ingress gets them whole.
 pub type IngressView = fn(&str) -> Option<fn(Value) -> Value>;
+
+/// Like [`IngressView`], for what a remote node must not get. The function also takes the node's name.
+pub type RemoteIngressView = fn(&str) -> Option<fn(Value, &str) -> Value>;
+
+/// Withholds from the ingress of a remote node the credentials that are not released to it.
+pub(super) fn for_remote_node(
+    user: &UserInfo,
+    def: &ResourceDef,
+    config: &FrontConfig,
+    reply: Reply,
+) -> Result<Reply, Status> {
+    if user.username != INGRESS_USER {
+        return Ok(reply);
+    }
+    let (Some(name), Some(withhold)) = (node_of(user), (config.remote_ingress_view)(&def.plural))
+    else {
+        return Ok(reply);
+    };
+
+    // A refused list is repeated. A reduced one would stay, also if the node turns out to be on the LAN.
+    let stored = config.objects.object("", "nodes", "", name);
+    let Some(node) = stored.and_then(|bytes| Node::from_bytes(&bytes).ok()) else {
+        return Err(Status::new(
+            Reason::Forbidden,
+            format!("node {name:?} has not registered"),
+        ));
+    };
+    if !site::is_remote(&node) {
+        return Ok(reply);
+    }
+
+    let name = name.to_owned();
+    Ok(reply.map_objects(move |object| {
+        let whole = serde_json::from_slice(object).unwrap_or_default();
+        withhold(whole, &name).to_string().into()
+    }))
+}
 
 pub(super) fn reply(
     user: &UserInfo,

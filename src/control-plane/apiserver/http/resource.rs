@@ -218,7 +218,8 @@ async fn call(
             authorized,
             fence: None,
         })
-        .await;
+        .await
+        .and_then(|reply| redact::for_remote_node(&context.user, &place.def, &front.config, reply));
     let response = match reply {
         Ok(reply) => {
             let reply = redact::reply(&context.user, &place.def, front.config.ingress_view, reply);

@@ -121,6 +121,8 @@ impl Fixture {
             aggregation: None,
             rotation: None,
             ingress_view: |_| None,
+            remote_ingress_view: |_| None,
+            objects: Arc::new(NoObjects),
             routes: axum::Router::new(),
             authorities_pem: tokio::sync::watch::channel(authority.certificate_pem().to_owned()).1,
             public_address: "127.0.0.1:1".to_owned(),

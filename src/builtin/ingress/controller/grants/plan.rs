@@ -15,14 +15,10 @@ use crate::compile::Compiled;
 use crate::controller::claims::Claims;
 use crate::controller::quota::{self, Demand};
 use crate::events::Warning;
-use crate::fields::is_name;
 use crate::issuing;
 use crate::problem::{Problem, Source};
+use crate::serve_on::{self, SERVE_ON_ANNOTATION, patterns};
 
-/// On the source of a route: the `wan` and `metered` nodes that get its Secrets, with commas between.
-const SERVE_ON_ANNOTATION: &str = "sampan.io/serve-on";
-/// In one annotation.
-const MAX_PATTERNS: usize = 256;
 /// Of all routes, without the issuer's. With the next limit and that of the requests, a Role always fits into the store.
 const MAX_SECRETS: usize = 2000;
 /// Of all rules for remote nodes, as JSON.
@@ -86,7 +82,11 @@ pub(crate) fn plan(compiled: &Compiled, claims: &Claims<'_>, nodes: &[Arc<Node>]
     planner.assign_named_secrets(&granted);
     planner.assign_host_secrets();
     planner.grant_to_remote_nodes();
-    planner.warn_of_withheld(nodes);
+
+    let remote = nodes.iter().filter(|node| site::is_remote(node));
+    let remote = BTreeSet::from_iter(remote.filter_map(|node| node.metadata.name.as_deref()));
+    planner.warn_of_withheld(&remote);
+    planner.warn_of_withheld_tokens(&remote);
     planner.out
 }
 
@@ -104,26 +104,6 @@ fn by_namespace<'a>(secrets: &BTreeSet<&'a ObjectKey>) -> BTreeMap<&'a str, Vec<
     names
 }
 
-/// The valid patterns of an annotation, and what is wrong with it. One with too many has none.
-fn patterns(annotation: &str) -> (BTreeSet<&str>, Option<Problem>) {
-    let invalid = |value, expected| {
-        let field = format!("annotation {SERVE_ON_ANNOTATION}");
-        Problem::invalid(field, value, expected)
-    };
-    let entries = annotation.split(',').flat_map(str::split_whitespace);
-    let entries = Vec::from_iter(entries.take(MAX_PATTERNS + 1));
-    if entries.len() > MAX_PATTERNS {
-        let expected = "at most 256 node names; a final * matches any rest";
-        return (BTreeSet::new(), Some(invalid(annotation, expected)));
-    }
-
-    let is_valid =
-        |entry: &&str| *entry == "*" || is_name(entry.strip_suffix('*').unwrap_or(entry));
-    let (valid, others): (BTreeSet<_>, BTreeSet<_>) = entries.into_iter().partition(is_valid);
-    let expected = "a node's name, or its start followed by *";
-    (valid, others.first().map(|entry| invalid(entry, expected)))
-}
-
 /// One rule for several patterns, so that its size is the sum of its lists and not their product.
 fn remote_rule(patterns: &BTreeSet<&str>, secrets: Vec<String>) -> PolicyRule {
     let resource = |pattern: &&str| site::secrets::rule(pattern, Vec::new()).resources;
@@ -139,6 +119,15 @@ fn rule_bytes(patterns: &BTreeSet<&str>, secrets: &BTreeSet<&ObjectKey>) -> usiz
     let of_secrets = secrets.iter().map(|key| key.name.len() + ENTRY_OVERHEAD);
     let rules = by_namespace(secrets).len();
     rules * (RULE_OVERHEAD + of_patterns.sum::<usize>()) + of_secrets.sum::<usize>()
+}
+
+/// The first of these nodes, for a message.
+fn list_of(nodes: &[&str]) -> String {
+    let mut names = nodes[..nodes.len().min(MAX_NAMED_NODES)].join(", ");
+    if nodes.len() > MAX_NAMED_NODES {
+        names.push_str(" and others");
+    }
+    names
 }
 
 impl<'a> Planner<'a> {
@@ -311,9 +300,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Warns each source whose Secrets some remote nodes do not get, unless its annotation is empty.
-    fn warn_of_withheld(&mut self, all: &[Arc<Node>]) {
-        let remote = all.iter().filter(|node| site::is_remote(node));
-        let remote = BTreeSet::from_iter(remote.filter_map(|node| node.metadata.name.as_deref()));
+    fn warn_of_withheld(&mut self, remote: &BTreeSet<&str>) {
         let is_withheld = |node: &str, secret: &ObjectKey| {
             let rules = self.out.rules.get(&secret.namespace);
             rules.is_some_and(|rules| !site::secrets::rules_grant(rules, node, &secret.name))
@@ -326,10 +313,7 @@ impl<'a> Planner<'a> {
                 continue;
             }
 
-            let mut names = lacking[..lacking.len().min(MAX_NAMED_NODES)].join(", ");
-            if lacking.len() > MAX_NAMED_NODES {
-                names.push_str(" and others");
-            }
+            let names = list_of(&lacking);
             let obstacle = user.needs.iter().find_map(|(secret, obstacle)| {
                 let is_lacking = lacking.iter().any(|node| is_withheld(node, secret));
                 Some((secret, obstacle.filter(|_| is_lacking)?))
@@ -351,6 +335,23 @@ impl<'a> Planner<'a> {
                 format!("its Secrets are withheld from the wan or metered nodes {names}; {advice}");
             let warning = (source.clone(), "SecretWithheld", message);
             self.out.warnings.push(warning);
+        }
+    }
+
+    /// The same for the tokens in request headers, which only their own object can release.
+    fn warn_of_withheld_tokens(&mut self, remote: &BTreeSet<&str>) {
+        for holder in &self.compiled.token_holders {
+            let annotation = self.annotation(holder);
+            let mut lacking = Vec::from_iter(remote.iter().copied());
+            lacking.retain(|node| !serve_on::names(annotation.unwrap_or_default(), node));
+            if lacking.is_empty() || annotation == Some("") {
+                continue;
+            }
+            let message = format!(
+                "the token in its request headers is withheld from the wan or metered nodes {}, which answer 503; list those that should get it in the annotation {SERVE_ON_ANNOTATION}, or set that to \"\" for none",
+                list_of(&lacking)
+            );
+            self.warn(holder, "SecretWithheld", message);
         }
     }
 }

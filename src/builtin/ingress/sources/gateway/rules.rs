@@ -28,6 +28,9 @@ pub(super) struct Rules {
 }
 
 pub(super) fn read(kind: Kind, object: &CustomObject, compiler: &mut Compiler<'_>) -> Rules {
+    if crate::header_tokens::has_token(&object.spec) {
+        compiler.out.token_holders.insert(kind.source(object));
+    }
     let document = Document::new(&object.spec);
     let spec = document.root();
     spec.get("parentRefs").accept();

@@ -31,6 +31,10 @@ pub(super) struct Host {
 impl Host {
     /// `write_images` gets the directory whose archives the cluster imports.
     pub(super) fn start(write_images: impl FnOnce(&Path)) -> Self {
+        Self::start_with(&[], write_images)
+    }
+
+    pub(super) fn start_with(flags: &[&str], write_images: impl FnOnce(&Path)) -> Self {
         let scratch = Scratch::new("compose");
         let [node, laptop] = netns::pair();
         let dns = serve_dns(&scratch.path().join("dns"), &laptop);
@@ -47,7 +51,7 @@ impl Host {
         fs::write(directory.join("registries.yaml"), mirrors.to_string()).unwrap();
         let resolver = format!("nameserver {}\n", laptop.address);
         fs::write(directory.join("resolv.conf"), resolver).unwrap();
-        let options = [
+        let mut options = vec![
             ANY_DISK.to_owned(),
             "--node-name=a".to_owned(),
             "--etcd-snapshot-schedule-cron=0 0 29 2 *".to_owned(),
@@ -56,6 +60,7 @@ impl Host {
             format!("--resolv-conf={}/resolv.conf", directory.display()),
             format!("--write-kubeconfig={}/kubeconfig", directory.display()),
         ];
+        options.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let server = Sampan::start("server", &directory, Some(&node), &options);
         wait_ready(&server, "a");
 

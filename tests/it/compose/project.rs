@@ -33,7 +33,12 @@ impl Deref for Project {
 
 impl Project {
     pub(super) fn new() -> Self {
-        let host = Host::start(|images| {
+        // The images of an undo have to outlast the collection on a filling disk.
+        let filling = [
+            "--kubelet-arg=image-gc-high-threshold=2",
+            "--kubelet-arg=image-gc-low-threshold=1",
+        ];
+        let host = Host::start_with(&filling, |images| {
             let check = json!({"Test": ["CMD-SHELL", HEALTH_CHECK], "Interval": 2_000_000_000_u64, "Retries": 90});
             let settings = [("Healthcheck", check), ("Volumes", json!({"/state": {}}))];
             write_image(images, "app", &[], |_| {});

@@ -2,7 +2,8 @@
 //! when they expire; the least recently used first.
 //!
 //! *Spared* images are never removed: they are in use, pinned or from an archive. *Retained* images go only from a disk
-//! above the high threshold, and last. Upstream counterpart: `images/image_gc_manager`.
+//! above the high threshold, and last; those that an undo needs only before an eviction.
+//! Upstream counterpart: `images/image_gc_manager`.
 
 use super::Puller;
 use super::protocol::{ImageQuery, QuerySubject};
@@ -197,10 +198,13 @@ impl Puller {
             return Ok(());
         };
 
+        self.spare_for_undo(known);
         // This decides only the order, so a filling disk does not depend on a server.
         if self.unused(known, u64::MAX).len() > 1 && self.find_dispensable(known).await.is_err() {
             self.list(known).await?;
         }
+        self.spare_for_undo(known);
+
         let mut freed = 0;
         for id in self.unused(known, wanted) {
             // The sizes are those of compressed layers, so the other images may have freed enough.
@@ -213,6 +217,11 @@ impl Puller {
             self.complain(&disk, freed);
         }
         Ok(())
+    }
+
+    /// Lasts until the next listing. A registry may have dropped the version before an update.
+    fn spare_for_undo(&self, known: &mut ImageRecords) {
+        known.spared.extend(self.gc.usage.lock().needed_for_undo());
     }
 
     async fn expire(

@@ -19,6 +19,8 @@ const FILE: &str = "image-usage.json";
 const VERSION: u64 = 1;
 /// Bounds the record of an image that ever new workloads run.
 const MAX_CONTAINERS: usize = 64;
+/// For how long a workload without a container may still be in an update or an undo.
+const UNDO_GRACE: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct ImageUsage {
@@ -98,6 +100,18 @@ impl ImageUsage {
         )
     }
 
+    /// The IDs of the current and the previous image of each workload that runs here, or lately did.
+    pub(super) fn needed_for_undo(&self) -> HashSet<String> {
+        let mut ids = HashSet::new();
+        for (id, record) in &self.images {
+            if !record.containers.is_empty() && record.unused_seconds < UNDO_GRACE.as_secs() {
+                ids.insert(id.clone());
+                ids.extend(record.containers.values().flatten().cloned());
+            }
+        }
+        ids
+    }
+
     /// The IDs of the images that the cluster retains, and of those that its current ones have replaced on this node.
     pub(super) fn retained(&self, present: &[Image], cluster: &RetainedImages) -> HashSet<String> {
         let mut ids = HashSet::new();
@@ -167,6 +181,24 @@ mod tests {
         cluster.current.insert("r.test/app:c");
         assert_eq!(
             usage.retained(&present, &cluster),
+            HashSet::from(["b", "c"].map(str::to_owned))
+        );
+    }
+
+    #[test]
+    fn an_undo_needs_two_images_until_a_day_after_the_last_run() {
+        let mut usage = ImageUsage::default();
+        for id in ["a", "b", "c"] {
+            usage.record_run(id, "ns/web/app".to_owned());
+        }
+        usage.advance(UNDO_GRACE);
+        assert!(usage.needed_for_undo().is_empty());
+
+        usage.touch("c");
+        usage.touch("of-a-bare-pod");
+        usage.advance(UNDO_GRACE / 2);
+        assert_eq!(
+            usage.needed_for_undo(),
             HashSet::from(["b", "c"].map(str::to_owned))
         );
     }

@@ -294,8 +294,9 @@ fn an_update_is_undone_with_its_data(project: &Project) {
     project.sampan("compose up guest");
     assert_has(&project.failure("compose undo --yes"), &["no snapshot"]);
 
-    let _registry = project.publish("third");
+    let registry = project.publish("third");
     project.sampan("compose up --pull=always guest");
+    drop(registry);
     project.exec("db", "rm /data/note");
     project.sampan("compose undo --yes");
     assert_data_is_intact(project);

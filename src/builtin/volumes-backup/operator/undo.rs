@@ -3,11 +3,12 @@
 //! The volumes are held from before their data changes until no Pod of the new version is left, so neither version ever starts on
 //! the other's data.
 
+mod images;
 mod question;
 mod workloads;
 
 use anyhow::Context as _;
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use sampan_api::json::Json as _;
 use sampan_client::{ListParams, ObjectKey};
 use serde_json::Value;
@@ -98,31 +99,15 @@ impl Operator {
         };
         workloads::prepare(&mut plan, &objects)?;
         self.check_images(request, &plan, &objects).await?;
-        self.note_missing_images(&plan).await?;
 
         self.ask(question::render(request, &plan, &histories, &objects))
             .await?;
+        self.ensure_images(request, &plan).await?;
         Ok(Some(ConfirmedUndo {
             plan,
             is_resumed,
             hold,
         }))
-    }
-
-    /// Only a note: the registry may have the image, and a Node does not list all of its own.
-    async fn note_missing_images(&self, plan: &UndoPlan) -> anyhow::Result<()> {
-        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
-        let images = nodes
-            .into_iter()
-            .filter_map(|node| node.status?.images)
-            .flatten();
-        let names = Vec::from_iter(images.filter_map(|image| image.names).flatten());
-        for revert in plan.images.values() {
-            if !revert.is_listed(&names) {
-                self.console.note(&format!("no node lists {}; if it is gone and cannot be pulled, the app stays down until --redo", revert.reference()));
-            }
-        }
-        Ok(())
     }
 
     async fn claims_of_subject(

@@ -132,6 +132,8 @@ impl Puller {
     /// Starts the pull or joins it, and responds with its result or its progress.
     pub(crate) async fn pull_on_request(&self, request: PullRequest) -> PullResponse {
         let image = match name::with_default_tag(&request.image) {
+            // An ID is in no repository.
+            Ok(id) if id.starts_with("sha256:") => id,
             Ok(image) => canonical(&image),
             Err(error) => return PullError::Name(error.to_string()).into(),
         };

@@ -23,6 +23,8 @@ use crate::{Volume, annotate, claim_of, claims_in_use, foreign, has_controller, 
 const LABEL: &str = "sampan.io/volume-hold";
 const KEY: &str = "hold.json";
 const FORMAT: u32 = 1;
+/// The format of a hold with an undo. A command that knows no undo would release it with the wrong images, and has to refuse it.
+const UNDO_FORMAT: u32 = 2;
 const START_TIMEOUT: Duration = Duration::from_mins(3);
 /// A Pod that is pinned to another node comes back there every time.
 const MAX_MISPLACED: usize = 3;
@@ -44,6 +46,16 @@ struct Record {
     /// The undo has only the release left. Pods may have written since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_undone: bool,
+}
+
+impl Record {
+    fn needed_format(&self) -> u32 {
+        if self.undo.is_some() {
+            UNDO_FORMAT
+        } else {
+            FORMAT
+        }
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -127,7 +139,7 @@ impl Operator {
             };
             if hold.claims().any(|claim| claims.contains(&claim)) {
                 anyhow::ensure!(
-                    hold.record.format == FORMAT,
+                    [FORMAT, UNDO_FORMAT].contains(&hold.record.format),
                     "a newer version of Sampan has begun a command on this claim; finish it with that version"
                 );
                 self.console.note("continuing an interrupted command");
@@ -140,7 +152,7 @@ impl Operator {
     }
 
     async fn save(&self, hold: &mut Hold) -> anyhow::Result<()> {
-        hold.record.format = FORMAT;
+        hold.record.format = hold.record.needed_format();
         // A write that changes nothing would keep the version.
         let data = [
             (KEY.to_owned(), json!(hold.record).to_string()),
@@ -534,5 +546,21 @@ mod tests {
             json!(serde_json::from_value::<Record>(stored.clone()).unwrap()),
             stored
         );
+    }
+
+    #[test]
+    fn format_2_is_read_and_only_an_undo_needs_it() {
+        let [old, new] =
+            ["1", "2"].map(|tag| json!({"name": format!("web:{tag}"), "id": tag, "digest": ""}));
+        let update = json!({"id": "7f", "kind": "update", "time": "2027-01-01T00:00:00Z", "pod": "p",
+            "before": {"Pod/p/c": old}, "after": {"Pod/p/c": new}, "failure": null, "isLive": false});
+        let stored = json!({"format": 2, "namespace": "home", "claims": ["a"], "hadPods": true, "isCommitted": true,
+            "barePods": [], "replacements": [], "isUndone": true,
+            "undo": {"updates": {"a": update}, "images": {"Pod/p/c": {"from": new, "to": old}}, "jobs": []}});
+        let mut record: Record = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(json!(record), stored);
+        assert_eq!(record.needed_format(), 2);
+        record.undo = None;
+        assert_eq!(record.needed_format(), 1);
     }
 }

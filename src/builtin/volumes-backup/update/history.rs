@@ -166,6 +166,16 @@ impl ImageHistory {
             }
         }
 
+        // A command knows only the name. Without the ID, the next import of that name would pass for a retry.
+        if let Some(planned) = self
+            .updates
+            .last_mut()
+            .and_then(|last| last.after.get_mut(key))
+            && planned.id.is_empty()
+            && planned.is_same(image)
+        {
+            planned.id.clone_from(&image.id);
+        }
         if !self.images.contains_key(key) {
             self.pod.clone_from(pod);
             if self.images.len() >= MAX_CONTAINERS {

@@ -305,3 +305,12 @@ fn a_reported_image_is_checked() {
     assert!(good.is_listed(&["r.test/web@sha256:1".into()]));
     assert!(!good.is_listed(&["r.test/web:1".into()]));
 }
+
+#[test]
+fn another_version_under_the_name_of_an_update_is_no_retry() {
+    let named = |name| Images::from([(APP.to_owned(), ContainerImage::named(name))]);
+    let mut history = ImageHistory::default();
+    history.push(Update::new(named("web:old"), named("web")));
+    assert!(!start(&mut history, APP, 2, "a", First));
+    assert!(start(&mut history, APP, 3, "b", First));
+}

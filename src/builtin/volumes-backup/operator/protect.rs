@@ -65,13 +65,19 @@ impl Operator {
         }
     }
 
-    /// Takes back [`Self::protect`] for an update that will not run.
-    pub async fn withdraw(&self, volumes: &[Volume], mut update: Update) {
-        update.kind = UpdateKind::Withdrawn;
-        for failure in self.protect(volumes, &update).await {
+    /// Takes back [`Self::protect`] for the update of this ID, which has not run. Returns whether all nodes have done so.
+    pub async fn withdraw(&self, volumes: &[Volume], id: &str) -> bool {
+        let update = Update {
+            id: id.to_owned(),
+            kind: UpdateKind::Withdrawn,
+            ..Update::default()
+        };
+        let failures = self.protect(volumes, &update).await;
+        for failure in &failures {
             self.console
                 .note(&format!("the update may stay recorded: {failure}"));
         }
+        failures.is_empty()
     }
 
     /// The volumes of each node are of one instant. Returns why some have no snapshot.

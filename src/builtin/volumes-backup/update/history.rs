@@ -50,7 +50,7 @@ pub enum UpdateKind {
     /// An undo that has not replaced the data yet.
     PendingUndo,
     Undo,
-    /// Never stored: asks a node to forget the update of this ID, which the owner has declined.
+    /// Never stored: asks a node to forget the update of this ID, which was declined or interrupted.
     Withdrawn,
 }
 
@@ -59,7 +59,7 @@ pub enum UpdateKind {
 #[serde(default, rename_all = "camelCase")]
 pub struct Update {
     /// The run of its snapshots, which is the same for volumes that were taken together.
-    pub(crate) id: String,
+    pub id: String,
     pub(crate) kind: UpdateKind,
     pub(crate) time: Timestamp,
     /// The UID of the Pod whose start began it. Empty if a command did.
@@ -266,6 +266,7 @@ impl ImageHistory {
         if let Some(update) = self.updates.pop_if(|last| last.id == id) {
             self.images = update.before;
         }
+        self.updates.retain(|update| update.id != id);
     }
 
     /// Records that an undo has replaced the data.

@@ -122,6 +122,8 @@ pub enum CommandError {
     NotRunning(String),
     #[error("these services do not exist in the cluster; run `sampan compose up`")]
     NotCreated,
+    #[error("a node still records an update that was interrupted before it began; try again")]
+    InterruptedUpdate,
     #[error("service {0} shares the network of another; use `sampan compose exec`")]
     SharedNetwork(String),
     #[error("the command's container {0}")]

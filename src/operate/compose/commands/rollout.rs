@@ -76,7 +76,9 @@ impl Session {
                     .iter()
                     .all(|dependency| is_met(dependency, plan, &started, &observation))
                 {
-                    if let Some(update) = update.take_if(|update| update.changes(workload)) {
+                    let due = update.take_if(|update| update.changes(workload));
+                    let begins_update = due.is_some();
+                    if let Some(update) = due {
                         let present = counterpart(&observation.controllers, &workload.object);
                         self.protect(update, present, options).await?;
                     }
@@ -84,6 +86,9 @@ impl Session {
                     let is_changed = self
                         .start(workload, changes, restarts, &observation)
                         .await?;
+                    if begins_update {
+                        self.set_pending_update(None).await?;
+                    }
                     started.push(StartedWorkload {
                         workload,
                         is_changed,

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, optional};
+use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, Waiter, optional};
 use sampan_kubelet::pod;
 use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Operator, POLL_INTERVAL};
+use super::Operator;
 use crate::plan::protection::check_survives;
 use crate::repository::NAMESPACE;
 use crate::task::{self, Action};
@@ -258,8 +258,10 @@ impl Operator {
             self.delete_pod(pod, dead.iter().any(|node| node == node_of(pod)))
                 .await?;
         }
+        let mut changes = Waiter::of::<Pod>(&self.client, Some(&namespace), None);
         while !pods.is_empty() {
             self.phase("stopping Pods");
+            changes.wait().await;
             let left = self.pods(&namespace).await?;
             pods.retain(|pod| {
                 left.iter()
@@ -271,7 +273,6 @@ impl Operator {
             for pod in &pods {
                 self.ready_node(node_of(pod)).await?;
             }
-            tokio::time::sleep(POLL_INTERVAL * 2).await;
         }
         Ok(())
     }
@@ -400,6 +401,7 @@ impl Operator {
         }
 
         let volumes = Vec::from_iter(held.iter().filter_map(Volume::of));
+        let mut changes = Waiter::of::<Pod>(&self.client, Some(&hold.record.namespace), None);
         for mut bare in hold.record.bare_pods.clone() {
             let claims = claims_in_use(&bare);
             if let Some(volume) = volumes.iter().find(|volume| claims.contains(&volume.claim)) {
@@ -414,7 +416,7 @@ impl Operator {
                     None => drop(self.client.create(&bare).await?),
                     Some(old) if pod::is_being_deleted(&old) => {
                         self.ready_node(node_of(&old)).await?;
-                        tokio::time::sleep(POLL_INTERVAL * 2).await;
+                        changes.wait().await;
                     }
                     Some(_) => break,
                 }
@@ -437,6 +439,7 @@ impl Operator {
             return Ok(());
         }
         let (began, mut deleted) = (Instant::now(), Vec::new());
+        let mut changes = Waiter::of::<Pod>(&self.client, Some(&hold.record.namespace), None);
         loop {
             self.phase("starting Pods");
             let mut pods = self.pods(&hold.record.namespace).await?;
@@ -454,7 +457,7 @@ impl Operator {
                 self.delete_pod(pod, true).await?;
             }
             deleted.extend(misplaced.first().map(|pod| pod::uid(pod).to_owned()));
-            tokio::time::sleep(POLL_INTERVAL * 2).await;
+            changes.wait().await;
         }
         Ok(())
     }

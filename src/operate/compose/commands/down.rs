@@ -8,13 +8,13 @@ use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, Propagation};
 use serde_json::Value;
 
+use super::Session;
 use super::api::{
     CLAIM, is_ours, is_workload, label, named_claims, pod_spec, title, uid, workload_of,
 };
 use super::changes::known_services;
 use super::error::{CommandError, Result};
 use super::storage::EXTERNAL;
-use super::{POLL_INTERVAL, Session};
 use crate::convert::names;
 use crate::model::Project;
 use crate::plan::{SOURCE_ANNOTATION, VOLUME_LABEL};
@@ -199,6 +199,7 @@ impl Session {
         let timeout =
             REMOVAL_TIMEOUT + Duration::from_secs(grace_seconds.map_or(own_grace, u64::from));
         let began = Instant::now();
+        let mut changes = self.waiter(object.text("kind"), object.name())?;
         while self
             .get(object.text("kind"), object.name())
             .await?
@@ -210,7 +211,7 @@ impl Session {
                 self.explain(obstacle.text("kind"), obstacle.name()).await;
                 return Err(CommandError::StillDeleting(title(obstacle)));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            changes.wait().await;
         }
         if is_workload(object) {
             self.note(&format!("{}: removed", object.name()));

@@ -94,7 +94,7 @@ pub(super) async fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let client = Client::new(Arc::new(transport.clone()));
     if matches.get_flag(CANCEL) {
         command::cancel(&client).await?;
-        say("no further machine gets the order to reboot");
+        say("no machine reboots, unless it is going down already");
         return Ok(());
     }
 

@@ -186,6 +186,10 @@ impl<S: Server> Controller<S> {
                 run.next_machine("needs no reboot");
                 return Ok(());
             }
+            Verdict::Recalled => {
+                run.abandon("cancelled");
+                return Ok(());
+            }
             Verdict::WaitForBackup => {
                 self.waiting_since = None;
                 run.obstacle = Some("a backup or a restore is running".to_owned());

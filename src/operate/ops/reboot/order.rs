@@ -25,6 +25,7 @@ pub(super) const PASSED: &str = "passed";
 pub(super) const NOT_NEEDED: &str = "not-needed";
 pub(super) const BACKING_UP: &str = "backing-up";
 pub(super) const GOING_DOWN: &str = "going-down";
+pub(super) const RECALLED: &str = "recalled";
 
 /// The longest timeout. The order, and so the delay, ends with the step.
 const EVICTION_DELAY: Duration = Duration::from_hours(2);

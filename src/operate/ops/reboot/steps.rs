@@ -5,7 +5,7 @@ use sampan_client::nodes::is_ready;
 use sampan_kubelet::pod;
 
 use super::cluster::{Cluster, boot_id, name_of};
-use super::order::{self, BACKING_UP, GOING_DOWN, NOT_NEEDED, PASSED};
+use super::order::{self, BACKING_UP, GOING_DOWN, NOT_NEEDED, PASSED, RECALLED};
 use super::resource::{Failure, RebootPlan, Run, Step};
 
 const MAX_CAUSE_CHARS: usize = 400;
@@ -16,6 +16,8 @@ pub(super) enum Verdict<'a> {
     Proceed,
     /// The machine needs no reboot, or has had one since the run began.
     Skip,
+    /// The machine has seen in time that the run is cancelled.
+    Recalled,
     Evict(Vec<&'a Pod>),
     /// Until the step's timeout.
     Wait(String),
@@ -51,6 +53,7 @@ pub(super) fn judge<'a>(run: &Run, cluster: &'a Cluster) -> Verdict<'a> {
         (Step::Settling, _) => unless(unsettled().or_else(|| cluster.volume_obstacle(name))),
         (Step::Checking, Some(NOT_NEEDED)) => Verdict::Skip,
         (Step::Checking, _) if run.boot_ids.get(name) != boot_id(node) => Verdict::Skip,
+        (Step::Rebooting, Some(RECALLED)) if run.cancelled => Verdict::Recalled,
         (Step::Rebooting, None) => Verdict::WaitForAcceptance,
         (Step::Rebooting, Some(GOING_DOWN)) => wait("it has not returned"),
         (_, None) => wait("it has not replied"),

@@ -215,3 +215,24 @@ fn only_a_later_kernel_of_the_same_flavour_counts() {
     assert!(is_newer("6.12.25+rpt-rpi-v8"));
     assert!(!is_newer("6.6.51+rpt-rpi-2712") && !is_newer("6.6.31+rpt-rpi-v8"));
 }
+
+#[test]
+fn a_cancelled_order_ends_only_when_its_machine_says_so() {
+    let run = Run {
+        step: Step::Rebooting,
+        cancelled: true,
+        ..plan().run.unwrap()
+    };
+    let mut cluster = cluster(Vec::new());
+    for (reply, expected) in [
+        (
+            "going-down",
+            Verdict::Wait("it has not returned".to_owned()),
+        ),
+        ("recalled", Verdict::Recalled),
+    ] {
+        let reply = json!({"sampan.io/reboot-reply": format!("7f/Rebooting {reply}")});
+        cluster.nodes = vec![node("a", &reply, true)];
+        assert_eq!(judge(&run, &cluster), expected);
+    }
+}

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::cluster::upgrade_obstacle;
 use super::host;
 use super::order::{
-    self, BACKING_UP, GOING_DOWN, NOT_NEEDED, ORDER_ANNOTATION, PASSED, REPLY_ANNOTATION,
+    self, BACKING_UP, GOING_DOWN, NOT_NEEDED, ORDER_ANNOTATION, PASSED, RECALLED, REPLY_ANNOTATION,
 };
 use super::resource::{RebootPlan, Run, Step};
 use crate::upgrade::gate::Gate;
@@ -111,11 +111,12 @@ impl Worker<'_> {
                     retry(|| RebootPlan::read(self.client)).await
                 };
                 let plan = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
-                let current = plan.ok().and_then(|plan| plan.active_run().map(order::of));
-                anyhow::ensure!(
-                    current == Some(order::of(run)),
-                    "it could not confirm its order"
-                );
+                let current = plan.as_ref().ok().and_then(RebootPlan::active_run);
+                let current = current.filter(|current| order::of(current) == order::of(run));
+                if current.context("it could not confirm its order")?.cancelled {
+                    self.reply(run, RECALLED).await;
+                    return Ok(());
+                }
                 tracing::info!(run = run.id, "rebooting this machine");
                 let output =
                     task::spawn_blocking(|| programs::capture(&mut programs::command(PROGRAM)))

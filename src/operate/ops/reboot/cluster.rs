@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use sampan_client::nodes::is_ready;
+use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::site::is_remote;
 use sampan_cluster::ha::members::MemberView;
+use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_replication::health::Health;
 use sampan_replication::resource::{Phase, ReplicatedVolume};
+use sampan_scheduler::volumes::is_reachable;
 
 use crate::upgrade::order::{TRIAL_ANNOTATION, rollback_window};
 
@@ -39,6 +41,11 @@ pub(super) fn boot_id(node: &Node) -> Option<&String> {
     Some(&node.status.as_ref()?.node_info.as_ref()?.boot_id)
 }
 
+fn is_server(node: &Node) -> bool {
+    let labels = node.metadata.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key(SERVER_LABEL))
+}
+
 pub(super) fn upgrade_obstacle(node: &Node) -> Option<String> {
     rollback_window(&node.metadata).filter(|_| is_ready(node))?;
     let name = name_of(node);
@@ -54,10 +61,7 @@ impl Cluster {
 
     /// A server also waits for the other nodes at home, since a command on it may be driving their tasks.
     pub(super) fn is_busy(&self, name: &str) -> bool {
-        let labels = self
-            .node(name)
-            .and_then(|node| node.metadata.labels.as_ref());
-        let is_server = labels.is_some_and(|labels| labels.contains_key(SERVER_LABEL));
+        let is_server = self.node(name).is_some_and(|node| is_server(node));
         let mut busy = self.busy_nodes.iter().filter_map(|busy| self.node(busy));
         busy.any(|node| name_of(node) == name || (is_server && is_ready(node) && !is_remote(node)))
     }
@@ -69,6 +73,17 @@ impl Cluster {
             .find_map(|node| upgrade_obstacle(node))
             .or_else(|| quorum_obstacle(&self.members, name))
             .or_else(|| self.volume_obstacle(name))
+            .or_else(|| self.hold_obstacle(self.node(name)?))
+    }
+
+    /// Between the tasks of a restore or an undo, only the hold shows it. Its command may run on any server.
+    fn hold_obstacle(&self, node: &Node) -> Option<String> {
+        self.volumes.iter().find_map(|volume| {
+            let reason = annotation(&volume.metadata, HOLD_ANNOTATION)?;
+            let name = volume.metadata.name.as_ref()?;
+            (is_server(node) || is_reachable(volume, node))
+                .then(|| format!("the volume {name} is held: {reason}"))
+        })
     }
 
     pub(super) fn volume_obstacle(&self, name: &str) -> Option<String> {

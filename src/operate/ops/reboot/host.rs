@@ -55,7 +55,7 @@ pub(super) fn is_clock_synchronised() -> bool {
     }
 }
 
-/// Whether `restic backup` runs here, as for the leader's backup of the cluster.
+/// Whether restic writes here, as for the leader's backup of the cluster or its prune.
 pub(super) fn is_backing_up() -> Result<bool, disk::Error> {
     let entries = disk::list(Path::new("/proc"))?.unwrap_or_default();
     let mut lines = entries
@@ -66,7 +66,12 @@ pub(super) fn is_backing_up() -> Result<bool, disk::Error> {
         words
             .next()
             .is_some_and(|program| program.ends_with(b"restic"))
-            && words.any(|word| word == b"backup")
+            && words.any(|word| {
+                matches!(
+                    word,
+                    b"backup" | b"copy" | b"forget" | b"prune" | b"restore"
+                )
+            })
     }))
 }
 

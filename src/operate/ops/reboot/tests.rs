@@ -236,3 +236,17 @@ fn a_cancelled_order_ends_only_when_its_machine_says_so() {
         assert_eq!(judge(&run, &cluster), expected);
     }
 }
+
+#[test]
+fn a_held_volume_keeps_its_machine_on() {
+    use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
+    let mut cluster = cluster(Vec::new());
+    for (holder, expected) in [("a", "pv is held: an undo"), ("b", "Proceed")] {
+        let term =
+            json!({"matchExpressions": [{"key": "name", "operator": "In", "values": [holder]}]});
+        let volume = json!({"metadata": {"name": "pv", "annotations": {HOLD_ANNOTATION: "an undo"}},
+            "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}});
+        cluster.volumes = vec![from_value(volume).unwrap()];
+        assert!(obstacle(&cluster).contains(expected), "{holder}");
+    }
+}

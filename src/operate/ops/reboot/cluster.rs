@@ -74,6 +74,7 @@ impl Cluster {
             .or_else(|| quorum_obstacle(&self.members, name))
             .or_else(|| self.volume_obstacle(name))
             .or_else(|| self.hold_obstacle(self.node(name)?))
+            .or_else(|| self.empty_dir_obstacle(self.node(name)?))
     }
 
     /// Between the tasks of a restore or an undo, only the hold shows it. Its command may run on any server.

@@ -9,6 +9,7 @@ use sampan_client::nodes;
 use sampan_client::site::{self, Relation};
 use sampan_client::volume_claims::claims_of;
 use sampan_kubelet::pod;
+use sampan_replication::resource::Phase;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::selector::Selector;
@@ -17,6 +18,9 @@ use sampan_scheduler::volumes::is_reachable;
 
 use super::cluster::{Cluster, name_of};
 use super::resource::Run;
+
+/// The usual annotation by which a Pod declares its `emptyDir` data disposable.
+const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
 
 /// The controller of a Pod that is meant to keep running.
 fn owner(pod: &Pod) -> Option<&OwnerReference> {
@@ -48,15 +52,19 @@ fn has_local_data(pod: &Pod) -> bool {
             mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
         })
     };
-    pod::spec(pod).volumes.iter().flatten().any(|volume| {
-        let medium = volume
-            .empty_dir
-            .as_ref()
-            .map(|source| source.medium.as_deref());
-        matches!(medium, Some(None | Some("")))
-            || volume.ephemeral.is_some()
-            || (volume.host_path.is_some() && is_written(volume))
-    })
+    let mut volumes = pod::spec(pod).volumes.iter().flatten();
+    needs_empty_dir(pod)
+        || volumes.any(|volume| {
+            volume.ephemeral.is_some() || (volume.host_path.is_some() && is_written(volume))
+        })
+}
+
+/// Whether the Pod has an `emptyDir` on disk, and has not declared it disposable.
+fn needs_empty_dir(pod: &Pod) -> bool {
+    let volumes = pod::spec(pod).volumes.iter().flatten();
+    let mut sources = volumes.filter_map(|volume| volume.empty_dir.as_ref());
+    sources.any(|source| matches!(source.medium.as_deref(), None | Some("")))
+        && nodes::annotation(&pod.metadata, SAFE_TO_EVICT) != Some("true")
 }
 
 fn claim_of(volume: &PersistentVolume) -> Option<String> {
@@ -174,6 +182,30 @@ impl Cluster {
             }
         }
         next
+    }
+
+    /// A Pod that cannot stay with its `emptyDir`, because its replicated volume fails over in any shutdown.
+    pub(super) fn empty_dir_obstacle(&self, node: &Node) -> Option<String> {
+        let is_replicated = |claim: String| {
+            let mut all = self.replicated.iter();
+            all.any(|volume| volume.status.phase == Phase::Bound && volume.spec.claim == claim)
+        };
+        let pod = self
+            .pods_on(node)
+            // The volume returns to a bare Pod.
+            .filter(|pod| {
+                pod.metadata
+                    .owner_references
+                    .iter()
+                    .flatten()
+                    .any(|owner| owner.controller == Some(true))
+            })
+            .find(|pod| needs_empty_dir(pod) && claims(pod).any(is_replicated))?;
+        Some(format!(
+            "Pod {}/{} would follow its replicated volume and lose its emptyDir; if it may, annotate it and its template with {SAFE_TO_EVICT}=true",
+            pod::namespace(pod),
+            pod::name(pod)
+        ))
     }
 
     /// A disruption budget that cannot spare the Pods that stay on the node.

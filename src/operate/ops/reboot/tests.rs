@@ -250,3 +250,24 @@ fn a_held_volume_keeps_its_machine_on() {
         assert!(obstacle(&cluster).contains(expected), "{holder}");
     }
 }
+
+#[test]
+fn an_empty_dir_beside_a_replicated_volume_is_lost_only_with_consent() {
+    let volumes = json!([{"name": "v", "emptyDir": {}}, {"name": "d", "persistentVolumeClaim": {"claimName": "db"}}]);
+    let mut cluster = cluster(vec![pod(
+        "db-0",
+        "StatefulSet",
+        json!({"volumes": volumes}),
+    )]);
+    assert_eq!(obstacle(&cluster), "Proceed");
+
+    let mut volume = ReplicatedVolume::default();
+    volume.spec.claim = "home/db".to_owned();
+    volume.status.phase = Phase::Bound;
+    cluster.replicated = vec![volume];
+    assert!(obstacle(&cluster).contains("home/db-0 would follow"));
+
+    let consent = json!({"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"});
+    cluster.pods[0].metadata.annotations = from_value(consent).unwrap();
+    assert_eq!(obstacle(&cluster), "Proceed");
+}

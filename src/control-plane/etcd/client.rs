@@ -27,9 +27,9 @@ use tonic::{Code, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::messages::{
-    CompactionRequest, KeyValue, LeaseGrantRequest, LeaseRequest, LeaseResponse, RangeRequest,
-    RangeResponse, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
-    WatchResponse, prefix_end,
+    CompactionRequest, KeyValue, LeaseGrantRequest, LeaseRequest, LeaseResponse,
+    MemberListResponse, RangeRequest, RangeResponse, StatusResponse, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest, WatchResponse, prefix_end,
 };
 use crate::{BULK, Error};
 
@@ -282,6 +282,10 @@ impl Client {
             Err(error) if error.says("lease not found") => Ok(()),
             result => result,
         }
+    }
+
+    pub(crate) async fn member_list(&self) -> Result<MemberListResponse, Error> {
+        self.call("/etcdserverpb.Cluster/MemberList", ()).await
     }
 
     pub(crate) async fn size_bytes(&self) -> Result<u64, Error> {

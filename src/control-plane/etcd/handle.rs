@@ -93,6 +93,12 @@ impl EtcdStore {
         roster.map_or_else(|_| self.members(), |roster| roster.members())
     }
 
+    /// The members of etcd itself.
+    pub async fn voters(&self) -> Result<Vec<crate::EtcdVoter>, StoreError> {
+        let client = self.session.connection().await?;
+        Ok(crate::voters::probe(&client, &self.session.options).await?)
+    }
+
     /// The leader as etcd has it now.
     pub async fn current_leader(&self) -> Result<Option<Term>, StoreError> {
         Ok(self.roster().await?.leader())

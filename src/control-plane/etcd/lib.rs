@@ -18,6 +18,7 @@ mod read;
 mod session;
 mod state;
 pub mod transfer;
+mod voters;
 mod write;
 
 use std::time::Duration;
@@ -29,6 +30,7 @@ pub use error::Error;
 pub use handle::EtcdStore;
 pub use layout::clock_revision;
 pub use marker::Marker;
+pub use voters::EtcdVoter;
 
 #[derive(Debug, Clone)]
 pub struct EtcdOptions {

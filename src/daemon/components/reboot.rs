@@ -5,6 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::Client;
 use sampan_cluster::ha::members::MemberView;
+use sampan_cluster::ha::store::EtcdVoter;
 use sampan_diagnose::problems::{CLUSTER_RULES, KUBE_SYSTEM_RULES, NODE_LEASE_RULES};
 use sampan_ops::reboot::controller::{self, Server};
 
@@ -67,6 +68,13 @@ impl Server for ThisServer {
         let member = self.host.plane.datastore.member();
         let store = member.map(|member| Arc::clone(&member.store));
         problems::member_list(store).await.members
+    }
+
+    async fn etcd_voters(&self) -> Result<Vec<EtcdVoter>, sampan_store::Error> {
+        match self.host.plane.datastore.member() {
+            Some(member) => member.store.etcd_voters().await,
+            None => Ok(Vec::new()),
+        }
     }
 
     async fn problem(&self) -> Option<String> {

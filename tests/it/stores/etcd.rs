@@ -80,6 +80,13 @@ fn a_former_leader_is_fenced_and_no_change_is_missed() {
         .await;
         let term = term_of(&*a).await;
         let (b, seen_by_b) = open_etcd(etcd_options(&etcd.endpoints, "b")).await;
+        let voters = b.voters().await.unwrap();
+        assert_eq!(voters.len(), 1);
+        assert!(
+            etcd.endpoints.urls[0].contains(&voters[0].hosts[0]),
+            "{voters:?}"
+        );
+
         let both = [(&a, &seen_by_a), (&b, &seen_by_b)];
         let writers = both.iter().cycle().take(12);
         join_all(writers.map(|(store, sink)| increment(&***store, sink, "/k/count"))).await;

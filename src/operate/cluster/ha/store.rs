@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use sampan_etcd::EtcdStore;
+pub use sampan_etcd::EtcdVoter;
 use sampan_store::raft::{MemberId, MemberStatus, RaftStore, RemoveError};
 use sampan_store::{Error, Role, Store, Term};
 
@@ -81,6 +82,14 @@ impl MemberStore {
         match self {
             Self::Raft(store) => store.members(),
             Self::Etcd(store) => store.current_members().await,
+        }
+    }
+
+    /// The members of etcd itself; none on Raft.
+    pub async fn etcd_voters(&self) -> Result<Vec<EtcdVoter>, Error> {
+        match self {
+            Self::Raft(_) => Ok(Vec::new()),
+            Self::Etcd(store) => store.voters().await,
         }
     }
 

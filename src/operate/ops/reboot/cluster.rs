@@ -8,6 +8,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::site::is_remote;
 use sampan_cluster::ha::members::MemberView;
+use sampan_cluster::ha::store::EtcdVoter;
 use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_replication::health::Health;
 use sampan_replication::resource::{Phase, ReplicatedVolume};
@@ -22,6 +23,9 @@ const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 #[derive(Default)]
 pub(super) struct Cluster {
     pub(super) members: Vec<MemberView>,
+    pub(super) etcd_voters: Vec<EtcdVoter>,
+    /// Why those are unknown.
+    pub(super) etcd_failure: Option<String>,
     pub(super) nodes: Vec<Arc<Node>>,
     /// The nodes that back up or restore a volume.
     pub(super) busy_nodes: BTreeSet<String>,
@@ -72,9 +76,38 @@ impl Cluster {
         nodes
             .find_map(|node| upgrade_obstacle(node))
             .or_else(|| quorum_obstacle(&self.members, name))
+            .or_else(|| self.etcd_obstacle(self.node(name)?))
             .or_else(|| self.volume_obstacle(name))
             .or_else(|| self.hold_obstacle(self.node(name)?))
             .or_else(|| self.empty_dir_obstacle(self.node(name)?))
+    }
+
+    /// All of etcd must be healthy, since a member may run on the machine under a name that its Node does not list.
+    fn etcd_obstacle(&self, node: &Node) -> Option<String> {
+        if self.members.len() == 1 && is_server(node) {
+            return None;
+        }
+        if let Some(failure) = &self.etcd_failure {
+            return Some(format!("etcd's members are unknown: {failure}"));
+        }
+        if let Some(voter) = self.etcd_voters.iter().find(|voter| !voter.is_healthy) {
+            return Some(format!(
+                "etcd's member {:?} does not respond at a client URL of its own",
+                voter.name
+            ));
+        }
+
+        let is_here = |voter: &&EtcdVoter| {
+            let mut addresses = node
+                .status
+                .iter()
+                .flat_map(|status| &status.addresses)
+                .flatten();
+            voter.name == name_of(node) || addresses.any(|own| voter.hosts.contains(&own.address))
+        };
+        let here = self.etcd_voters.iter().filter(is_here).count();
+        (here > 0 && here * 2 >= self.etcd_voters.len())
+            .then(|| format!("etcd would have no quorum without {}", name_of(node)))
     }
 
     /// Between the tasks of a restore or an undo, only the hold shows it. Its command may run on any server.

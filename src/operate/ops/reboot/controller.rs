@@ -9,6 +9,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, site};
 use sampan_cluster::ha::members::MemberView;
+use sampan_cluster::ha::store::EtcdVoter;
 use sampan_kubelet::pod;
 use sampan_replication::resource::ReplicatedVolume;
 use sampan_util::{Shutdown, clock, disk};
@@ -33,6 +34,10 @@ pub trait Server: Send + Sync {
     fn name(&self) -> &str;
 
     fn members(&self) -> impl Future<Output = Vec<MemberView>> + Send;
+
+    fn etcd_voters(
+        &self,
+    ) -> impl Future<Output = Result<Vec<EtcdVoter>, sampan_store::Error>> + Send;
 
     /// Any of the cluster's problems.
     fn problem(&self) -> impl Future<Output = Option<String>> + Send;
@@ -147,7 +152,10 @@ impl<S: Server> Controller<S> {
             .filter(|node| self.server.is_busy(node))
             .map(|node| name_of(node).to_owned())
             .collect();
+        let etcd_voters = self.server.etcd_voters().await;
         Ok(Cluster {
+            etcd_failure: etcd_voters.as_ref().err().map(ToString::to_string),
+            etcd_voters: etcd_voters.unwrap_or_default(),
             busy_nodes,
             nodes: nodes.to_vec(),
             namespaces: client.list(None, &all).await?,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::jiff::{Timestamp, tz::TimeZone};
 use sampan_cluster::ha::members::MemberView;
+use sampan_cluster::ha::store::EtcdVoter;
 use sampan_replication::health::Health;
 use sampan_replication::resource::{Phase, ReplicatedVolume};
 use serde_json::{Value, from_value, json};
@@ -270,4 +271,26 @@ fn an_empty_dir_beside_a_replicated_volume_is_lost_only_with_consent() {
     let consent = json!({"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"});
     cluster.pods[0].metadata.annotations = from_value(consent).unwrap();
     assert_eq!(obstacle(&cluster), "Proceed");
+}
+
+#[test]
+fn etcd_keeps_its_quorum() {
+    let mut cluster = cluster(Vec::new());
+    // Upper case is up.
+    for (members, expected) in [
+        ("ABC", "Proceed"),
+        ("X", "Proceed"),
+        ("ABc", "does not respond"),
+        ("AB", "no quorum"),
+        ("A", "no quorum"),
+    ] {
+        cluster.etcd_voters = Vec::from_iter(members.chars().map(|letter| EtcdVoter {
+            name: letter.to_lowercase().to_string(),
+            hosts: Vec::new(),
+            is_healthy: letter.is_uppercase(),
+        }));
+        assert!(obstacle(&cluster).contains(expected), "{members}");
+    }
+    cluster.etcd_failure = Some("timed out".to_owned());
+    assert!(obstacle(&cluster).contains("unknown"));
 }

@@ -223,7 +223,8 @@ impl Stage {
             .remove(relative)
             .filter(|one| one.inode == metadata.ino() && !metadata.is_symlink())
         {
-            mount(entry, &target)?;
+            // What was deleted since it was opened cannot be mounted.
+            unless_gone(mount(entry, &target))?.ok_or(Error::Changed)?;
             self.mounted.insert(relative.to_owned(), planned);
             return Ok(());
         }

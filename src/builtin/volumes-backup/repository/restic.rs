@@ -183,6 +183,8 @@ struct Transcript {
     failed_opens: u32,
     is_disk_full: bool,
     has_unreadable_file: bool,
+    /// The files for whose error restic 0.14 gives no cause.
+    unexplained_files: BTreeSet<String>,
     damaged_files: BTreeSet<String>,
     skipped_snapshots: BTreeSet<String>,
     has_failed_listing: bool,
@@ -419,7 +421,7 @@ impl Restic {
             Some(INCOMPLETE) if call.arguments.first() == Some(&"backup") => {
                 Err(Error::Incomplete {
                     message: self.message(&transcript),
-                    is_only_vanished: !transcript.has_unreadable_file,
+                    is_only_vanished: transcript.lacks_only_vanished(call.directory),
                 })
             }
             Some(_) if transcript.has_restored_the_rest() => Err(Error::Damaged {
@@ -590,6 +592,20 @@ impl Transcript {
                 .any(|line| line.starts_with("There were "))
     }
 
+    /// Whether each file that a backup in `directory` has left out was deleted meanwhile.
+    fn lacks_only_vanished(&self, directory: Option<&Path>) -> bool {
+        let is_gone = |file: &String| {
+            let found = directory
+                .unwrap_or(Path::new(""))
+                .join(file)
+                .symlink_metadata();
+            // A name that is not UTF-8 has lost bytes in the JSON.
+            !file.contains(char::REPLACEMENT_CHARACTER)
+                && found.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        };
+        !self.has_unreadable_file && self.unexplained_files.iter().all(is_gone)
+    }
+
     fn add(&mut self, line: Line, control: &Control) {
         match line {
             Line::Output(line) if line.contains(r#""message_type":"status""#) => {
@@ -609,8 +625,11 @@ impl Transcript {
             Some(item) => {
                 // 0.14 prints the error number, later versions a message.
                 let error = json["error"].to_string();
-                self.has_unreadable_file |=
-                    !error.contains("no such file") && json["error"]["Err"] != libc::ENOENT;
+                if error == "{}" {
+                    self.unexplained_files.insert(item.to_owned());
+                } else if !error.contains("no such file") && json["error"]["Err"] != libc::ENOENT {
+                    self.has_unreadable_file = true;
+                }
                 format!(
                     "{item}: {}",
                     json["error"]["message"].as_str().unwrap_or(&error)
@@ -833,6 +852,17 @@ mod tests {
                 transcript(&line).has_unreadable_file,
                 is_unreadable,
                 "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_error_without_a_cause_is_excused_only_if_its_file_is_gone() {
+        for (item, is_gone) in [("self", false), ("gone", true)] {
+            let line = format!(r#"{{"message_type":"error","error":{{}},"item":"{item}"}}"#);
+            assert_eq!(
+                transcript(&line).lacks_only_vanished(Some(Path::new("/proc"))),
+                is_gone
             );
         }
     }

@@ -25,9 +25,6 @@ use super::source::Source;
 use super::staged::Staged;
 use super::waiting::{Stage, Verdict, Waiting};
 
-/// For each machine of a batch, up to [`MAX_POLL_INTERVAL`].
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const PREFIX: &str = "sampan: ";
 
@@ -279,14 +276,14 @@ impl Rollout {
     /// Shows the machine's output until it has a result.
     async fn follow(&self, machine: &Machine, order: &Order) -> anyhow::Result<Outcome> {
         let subject = subject(machine)?;
-        let interval = (POLL_INTERVAL * u32::from(self.batch_size)).min(MAX_POLL_INTERVAL);
+        let mut changes = subject.waiter(&self.client);
         let mut output = Output::of(&machine.name);
         let mut waiting = Waiting::new(Instant::now());
         let mut shown = None;
         let mut is_offline = false;
         loop {
             match waiting.verdict(Instant::now(), is_offline) {
-                Verdict::Wait => tokio::time::sleep(interval).await,
+                Verdict::Wait => changes.wait().await,
                 Verdict::Offline => return Ok(Outcome::Offline),
                 Verdict::Silent(Stage::Ordered) => anyhow::bail!(
                     "it does not respond to its order; run `sudo sampan status` or `sudo sampan upgrade` there"

@@ -10,7 +10,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::nodes::annotation;
-use sampan_client::{Client, Error, Patch};
+use sampan_client::{Client, Error, Patch, Waiter};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -136,6 +136,14 @@ impl Subject {
                 lease.await?.metadata
             }
         })
+    }
+
+    /// Wakes a loop that waits for this object.
+    pub(super) fn waiter(&self, client: &Client) -> Waiter {
+        match self {
+            Self::Node(name) => Waiter::of::<Node>(client, None, Some(name)),
+            Self::Lease(name) => Waiter::of::<Lease>(client, Some(LEASE_NAMESPACE), Some(name)),
+        }
     }
 
     /// `None` withdraws the order.

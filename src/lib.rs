@@ -48,7 +48,7 @@
 //! | `control-plane/controllers` | 4 | the controllers of kube-controller-manager, one file each |
 //! | `control-plane/scheduler` | 4 | filters, scores, preemption and binding |
 //! | `node/cri` | 1 | generated CRI and containerd protocol code, the connection to the runtime |
-//! | `node/kubelet` | 4 | Pods, their volumes, probes and images; the node's status |
+//! | `node/kubelet` | 4 | Pods, their volumes, devices, probes and images; the node's status |
 //! | `node/network` | 4 | the pod network: CNI plugin, addresses, overlay, NetworkPolicy |
 //! | `node/proxy` | 4 | Services as nftables rules |
 //! | `node/dns` | 4 | cluster DNS and mDNS |
@@ -95,7 +95,10 @@
 //! | an argument of the API server | – | its row and field in `src/base/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | a subcommand | `src/cli/<name>.rs` | `COMMANDS` in `src/cli/lib.rs` |
 //! | a cause for `sampan why` | a function in `src/operate/diagnose/rules/<area>.rs`; what it reads is fetched for it | the rule table of its kind |
-//! | a filter of the ingress | `src/builtin/ingress/filters/<name>.rs` | `FILTERS` in `src/builtin/ingress/filters.rs` |
+//! | a filter of the ingress, for an nginx annotation or a Traefik Middleware | `src/builtin/ingress/filters/<name>.rs` | `FILTERS` in `src/builtin/ingress/filters.rs` |
+//! | a key of Compose files | its field in `src/operate/compose/model/service.rs`, read in `src/operate/compose/convert/<area>.rs` | remove it from `KEYS` in `src/operate/compose/convert/keys.rs`; a key that is new to the specification also goes into `src/operate/compose/load/schema.rs` |
+//! | a check of `sampan check` | a function in `src/operate/ops/check/rules.rs`; what it reads is a field in `src/operate/ops/check/facts.rs` | `CHECKS` in the first; `status` and the Node's condition follow |
+//! | a kind of backup repository | – | its scheme and variables in `src/builtin/volumes-backup/repository.rs`; its help in `src/cli/backup/repository.rs` |
 //! | a DNS provider for ACME | `src/builtin/issuer/dns/<name>.rs` | `PROVIDERS` in `src/builtin/issuer/dns.rs` |
 //! | a kind of notification target | a function in `src/operate/notify/kinds.rs` | `KINDS` there |
 //! | a scheduler plugin | `src/control-plane/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/control-plane/scheduler/plugins.rs` |

@@ -89,7 +89,8 @@ fn pod_range(server: &Sampan, node: &str) -> String {
 
 fn the_pod(server: &Sampan, app: &str) -> Result<Value, String> {
     let path = format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{app}");
-    Ok(server.get_json(&path)?["items"][0].take())
+    let first = server.get_json(&path)?["items"].get(0).cloned();
+    first.ok_or_else(|| format!("{app} has no Pod"))
 }
 
 fn wait_for_readiness(server: &Sampan, app: &str, status: &str) -> Value {

@@ -8,9 +8,11 @@ mod oracle;
 mod project;
 mod round_trip;
 
+use std::fs::File;
+
 use serde_json::{Value, json};
 
-use crate::support::{eventually, output};
+use crate::support::{eventually, output, run};
 use host::WWW;
 use project::{PASSWORD, Project, curl, wait_for_response};
 
@@ -287,7 +289,7 @@ fn an_update_is_undone_with_its_data(project: &Project) {
         {
             let name = claim["metadata"]["name"].as_str().unwrap();
             let opt_out = format!("annotate -n shop pvc {name} sampan.io/backup=false");
-            crate::support::run(&mut project.server.kubectl(&opt_out));
+            run(&mut project.server.kubectl(&opt_out));
         }
     }
     add_guest(project, "hello");
@@ -295,12 +297,59 @@ fn an_update_is_undone_with_its_data(project: &Project) {
     assert_has(&project.failure("compose undo --yes"), &["no snapshot"]);
 
     let registry = project.publish("third");
+    an_update_that_loses_its_snapshot_does_not_begin(project);
     project.sampan("compose up --pull=always guest");
     drop(registry);
     project.exec("db", "rm /data/note");
     project.sampan("compose undo --yes");
     assert_data_is_intact(project);
     assert_eq!(project.changed_by_up("guest"), [""; 0]);
+    assert_eq!(project.exec("guest", "echo $VERSION"), "second");
+}
+
+/// An `undo` that is never confirmed comes while `up` takes its snapshot.
+fn an_update_that_loses_its_snapshot_does_not_begin(project: &Project) {
+    let kubectl = |arguments: &str| run(&mut project.server.kubectl(arguments));
+    let wait_for = |object: &str, part: &str| {
+        eventually(part, || {
+            let text = project
+                .server
+                .get_json(&format!("/api/v1/namespaces/shop{object}"))?
+                .to_string();
+            text.contains(part).then_some(()).ok_or(text)
+        });
+    };
+    let pods = project.list("pods");
+    let mut names = pods
+        .iter()
+        .map(|pod| pod["metadata"]["name"].as_str().unwrap());
+    let guest = names.find(|name| name.starts_with("guest")).unwrap();
+    let set_finalizers = |finalizers: Value| {
+        let patch = json!({"metadata": {"finalizers": finalizers}});
+        kubectl(&format!(
+            "patch -n shop pod {guest} --type=merge -p {patch}"
+        ));
+    };
+    let spawn = |arguments: &str| {
+        let mut command = project.command(arguments);
+        std::thread::spawn(move || String::from_utf8(output(&mut command).stdout).unwrap())
+    };
+
+    // The finalizer holds `up` before the snapshot, and then the lock holds it within.
+    set_finalizers(json!(["sampan.test/hold"]));
+    let up = spawn("compose up --pull=always guest");
+    wait_for(&format!("/pods/{guest}"), "deletionTimestamp");
+    let histories = File::open(project.server.data_dir.join("agent/volume-images")).unwrap();
+    histories.lock().unwrap();
+    set_finalizers(Value::Null);
+    wait_for("", "pending-update");
+    let undo = spawn("compose undo");
+    wait_for("", "withdrawn");
+    drop(histories);
+
+    assert_has(&up.join().unwrap(), &["came in between"]);
+    assert_has(&undo.join().unwrap(), &["no snapshot"]);
+    kubectl("rollout status -n shop deployment/guest");
     assert_eq!(project.exec("guest", "echo $VERSION"), "second");
 }
 

@@ -33,6 +33,7 @@ mod summary;
 #[cfg(test)]
 mod testing;
 mod up;
+mod update_marker;
 mod updates;
 mod versions;
 

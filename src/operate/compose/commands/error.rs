@@ -124,6 +124,8 @@ pub enum CommandError {
     NotCreated,
     #[error("a node still records an update that was interrupted before it began; try again")]
     InterruptedUpdate,
+    #[error("another `up` or `undo` of this project came in between; try again when it has ended")]
+    ConcurrentUpdate,
     #[error("service {0} shares the network of another; use `sampan compose exec`")]
     SharedNetwork(String),
     #[error("the command's container {0}")]

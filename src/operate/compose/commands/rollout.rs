@@ -76,19 +76,17 @@ impl Session {
                     .iter()
                     .all(|dependency| is_met(dependency, plan, &started, &observation))
                 {
-                    let due = update.take_if(|update| update.changes(workload));
-                    let begins_update = due.is_some();
-                    if let Some(update) = due {
+                    let mut marker = None;
+                    if let Some(update) = update.take_if(|update| update.changes(workload)) {
                         let present = counterpart(&observation.controllers, &workload.object);
-                        self.protect(update, present, options).await?;
+                        marker = Some(self.protect(update, present, options).await?);
                     }
                     let restarts = needs_restart(workload, &started, &observation, options);
-                    let is_changed = self
-                        .start(workload, changes, restarts, &observation)
-                        .await?;
-                    if begins_update {
-                        self.set_pending_update(None).await?;
+                    let applied = self.start(workload, changes, restarts, &observation).await;
+                    if let (Err(_), Some(marker)) = (&applied, &marker) {
+                        self.restore_marker(marker).await;
                     }
+                    let is_changed = applied?;
                     started.push(StartedWorkload {
                         workload,
                         is_changed,

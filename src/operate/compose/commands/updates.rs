@@ -14,6 +14,7 @@ use super::api::{counterpart, is_ours, is_workload};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::lifecycle::is_stopped;
+use super::update_marker::UpdateMarker;
 use super::{Session, StartOptions, UpOptions};
 use crate::model::Project;
 use crate::plan::{IMAGES_ANNOTATION, Plan, Workload};
@@ -22,8 +23,6 @@ use crate::plan::{IMAGES_ANNOTATION, Plan, Workload};
 const LAST_IMAGES: &str = "compose.sampan.io/last-images";
 /// On the Namespace, `EARLIER UNDONE [ID]` on each line: the images that `undo` has brought back, and those that they replace.
 const UNDONE: &str = "compose.sampan.io/undone";
-/// On the Namespace, from before the snapshot until the first new image is applied: the update's ID, and then lines as in [`LAST_IMAGES`].
-const PENDING_UPDATE: &str = "compose.sampan.io/pending-update";
 
 /// An update whose snapshot is yet to be taken.
 pub(super) struct PendingUpdate {
@@ -56,22 +55,11 @@ pub(super) fn present_images(record: &Value, live: &[Value]) -> Images {
     images
 }
 
-fn image_lines(images: &Images) -> String {
+pub(super) fn image_lines(images: &Images) -> String {
     let lines = images
         .iter()
         .map(|(key, image)| format!("{key}={}\n", image.name));
     lines.collect()
-}
-
-/// The ID of an update that `up` has recorded but never begun. If an image has changed since, its snapshot may be needed.
-fn interrupted_update<'a>(record: &'a Value, present: &Images) -> Option<&'a str> {
-    let mut lines = record.annotation(PENDING_UPDATE)?.lines();
-    let id = lines.next()?;
-    let before = Vec::from_iter(lines);
-    let is_unchanged = image_lines(present)
-        .lines()
-        .all(|line| before.contains(&line));
-    is_unchanged.then_some(id)
 }
 
 fn image_ids(workload: &Value) -> &str {
@@ -181,12 +169,13 @@ impl Session {
     }
 
     /// Takes the snapshot when the first workload is due for its new image. Its only Pod would stop now in any case, and does so first.
+    /// No other command can withdraw the update after this. If it cannot be applied, the caller has to restore its marker.
     pub(super) async fn protect(
         &self,
         update: PendingUpdate,
         present: Option<&Value>,
         options: &UpOptions,
-    ) -> Result<()> {
+    ) -> Result<UpdateMarker> {
         self.withdraw_interrupted_update().await?;
         let single = present
             .filter(|present| present["spec"]["replicas"] == 1 || present["status"]["active"] == 1);
@@ -205,56 +194,29 @@ impl Session {
                     self.wait_until_gone(pod, None).await?;
                 }
             }
-            let before = image_lines(&update.before);
-            let record = Update::new(update.before, update.after);
-            self.set_pending_update(Some(&format!("{}\n{before}", record.id)))
-                .await?;
+            let record = Update::new(update.before.clone(), update.after);
+            let marker = UpdateMarker::new(&record.id, &update.before);
+            self.set_marker(&marker).await?;
             let failures = self.operator.protect(&update.volumes, &record).await;
+            if let Err(declined) = self.confirm_unprotected(&failures, options).await {
+                if let Err(error) = self.withdraw_update(&marker).await {
+                    self.warn(&error.to_string());
+                }
+                return Err(declined);
+            }
+            self.commit_update(&marker).await?;
             if failures.is_empty() {
                 self.note(
                     "there is a snapshot of the volumes; `sampan compose undo` returns to it",
                 );
             }
-            let answer = self.confirm_unprotected(&failures, options).await;
-            if answer.is_err() && self.operator.withdraw(&update.volumes, &record.id).await {
-                self.set_pending_update(None).await?;
-            }
-            answer
+            Ok(marker)
         }
         .await;
         if let Some(present) = single.filter(|_| protected.is_err()) {
             self.scale(present, 1).await?;
         }
         protected
-    }
-
-    pub(super) async fn set_pending_update(&self, value: Option<&str>) -> Result<()> {
-        self.annotate("Namespace", &self.namespace, PENDING_UPDATE, value)
-            .await
-    }
-
-    /// Has the nodes forget an update that never began. Its snapshot lacks what the old version has written since.
-    async fn withdraw_interrupted_update(&self) -> Result<()> {
-        let record = self.record().await?;
-        if record.annotation(PENDING_UPDATE).is_none() {
-            return Ok(());
-        }
-        let present = present_images(&record, &self.workloads().await?);
-        let Some(id) = interrupted_update(&record, &present) else {
-            return self.set_pending_update(None).await;
-        };
-
-        let mut volumes = Volume::list(self.operator.client()).await?;
-        volumes.retain(|volume| volume.claim.namespace == self.namespace);
-        let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
-        let (protected, obstacles) = self.operator.protectable(&claims).await;
-        if !self.operator.withdraw(&protected, id).await {
-            return Err(CommandError::InterruptedUpdate);
-        }
-        if obstacles.is_empty() {
-            self.set_pending_update(None).await?;
-        }
-        Ok(())
     }
 
     /// Records the images for the time that their workloads do not exist.
@@ -381,16 +343,6 @@ mod tests {
                 json!({"kind": "Job", "metadata": {"name": "web"}, "spec": {"template": template}});
             keep_undone(&mut job, undone, &present_images(&record, &[]));
             assert_eq!(workload::images([&job])["Job/web/web"].name, expected);
-        }
-    }
-
-    #[test]
-    fn an_update_counts_as_interrupted_only_while_the_old_images_are_in_place() {
-        let record = json!({"metadata": {"annotations": {"compose.sampan.io/pending-update": "7f\nJob/web/web=app:1\n"}}});
-        for (name, expected) in [("app:1", Some("7f")), ("app:2", None)] {
-            let present = Images::from([("Job/web/web".to_owned(), ContainerImage::named(name))]);
-            assert_eq!(interrupted_update(&record, &present), expected);
-            assert_eq!(interrupted_update(&json!({}), &present), None);
         }
     }
 }

@@ -76,15 +76,15 @@ impl Session {
                     .iter()
                     .all(|dependency| is_met(dependency, plan, &started, &observation))
                 {
+                    let present = counterpart(&observation.controllers, &workload.object);
                     let mut marker = None;
                     if let Some(update) = update.take_if(|update| update.changes(workload)) {
-                        let present = counterpart(&observation.controllers, &workload.object);
                         marker = Some(self.protect(update, present, options).await?);
                     }
                     let restarts = needs_restart(workload, &started, &observation, options);
                     let applied = self.start(workload, changes, restarts, &observation).await;
                     if let (Err(_), Some(marker)) = (&applied, &marker) {
-                        self.restore_marker(marker).await;
+                        self.abandon_update(marker, present).await;
                     }
                     let is_changed = applied?;
                     started.push(StartedWorkload {

@@ -62,6 +62,10 @@ pub(super) fn image_lines(images: &Images) -> String {
     lines.collect()
 }
 
+fn has_one_pod(workload: &Value) -> bool {
+    workload["spec"]["replicas"] == 1 || workload["status"]["active"] == 1
+}
+
 fn image_ids(workload: &Value) -> &str {
     workload
         .at("spec.template")
@@ -169,7 +173,7 @@ impl Session {
     }
 
     /// Takes the snapshot when the first workload is due for its new image. Its only Pod would stop now in any case, and does so first.
-    /// No other command can withdraw the update after this. If it cannot be applied, the caller has to restore its marker.
+    /// No other command can withdraw the update after this.
     pub(super) async fn protect(
         &self,
         update: PendingUpdate,
@@ -177,8 +181,7 @@ impl Session {
         options: &UpOptions,
     ) -> Result<UpdateMarker> {
         self.withdraw_interrupted_update().await?;
-        let single = present
-            .filter(|present| present["spec"]["replicas"] == 1 || present["status"]["active"] == 1);
+        let single = present.filter(|present| has_one_pod(present));
         if let Some(present) = single {
             self.note(&format!("{}: stopping", present.name()));
             self.scale(present, 0).await?;
@@ -217,6 +220,16 @@ impl Session {
             self.scale(present, 1).await?;
         }
         protected
+    }
+
+    /// Takes back [`Self::protect`] if the new image cannot be applied.
+    pub(super) async fn abandon_update(&self, marker: &UpdateMarker, present: Option<&Value>) {
+        self.restore_marker(marker).await;
+        if let Some(present) = present.filter(|present| has_one_pod(present))
+            && let Err(error) = self.scale(present, 1).await
+        {
+            self.warn(&format!("{} stays stopped: {error}", present.name()));
+        }
     }
 
     /// Records the images for the time that their workloads do not exist.

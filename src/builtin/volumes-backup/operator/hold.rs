@@ -320,7 +320,7 @@ impl Operator {
         (hold.record.is_committed, hold.record.replacements) = (true, replacements);
         self.save(hold).await?;
         if !hold.record.replacements.is_empty() {
-            self.console.note("note: the PersistentVolume is replaced, so its claim may get the event ClaimLost; no data is lost");
+            self.console.note("note: the PersistentVolume is replaced, so its claim may get the event ClaimLost, which is harmless");
         }
         self.replace_volumes(hold).await
     }

@@ -176,6 +176,11 @@ fn wrong_name(
         format!(
             "{host} is no address of a node or a load balancer of this cluster, which is at {wanted}"
         )
+    } else if addresses.is_empty() && host.ends_with(".local") {
+        // A static executable cannot use the system's mDNS, so a browser may well find the name.
+        format!(
+            "The name {host} does not resolve for this command: a client needs mDNS (on Linux, libnss-mdns) or a hosts entry for {wanted}"
+        )
     } else if addresses.is_empty() {
         format!(
             "The name {host} does not resolve on this machine: add a DNS record or a hosts entry for {wanted}"

@@ -252,6 +252,7 @@ async fn a_url_is_followed_from_its_name_to_its_pod() {
     world
         .expect("pi.test:30080", Layer::Dns, "does not resolve")
         .await;
+    world.expect("pi.local:30080", Layer::Dns, "mDNS").await;
     let crashed = world.exited();
     let text = crashed.why("http://shop.test/app").await.to_string();
     assert!(

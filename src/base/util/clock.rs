@@ -67,7 +67,14 @@ pub static STEPS: ClockSteps = ClockSteps::new();
 pub struct ClockSteps {
     count: AtomicU64,
     stepped: Notify,
-    last_jump: Mutex<Option<Instant>>,
+    jumps: Mutex<Jumps>,
+}
+
+#[derive(Default)]
+struct Jumps {
+    /// Started by the first measurement.
+    meter: Option<JumpMeter>,
+    last: Option<Instant>,
 }
 
 impl ClockSteps {
@@ -75,7 +82,10 @@ impl ClockSteps {
         Self {
             count: AtomicU64::new(0),
             stepped: Notify::const_new(),
-            last_jump: Mutex::new(None),
+            jumps: Mutex::new(Jumps {
+                meter: None,
+                last: None,
+            }),
         }
     }
 
@@ -98,8 +108,20 @@ impl ClockSteps {
     }
 
     /// The running time since the last [jump](JumpMeter). A greater age that is computed from dates may include the jump.
+    ///
+    /// It covers every date that was read before the call, even if [`Self::watch`] has not woken yet.
     pub fn since_jump(&self) -> Option<Duration> {
-        self.last_jump.lock().map(|at| at.elapsed())
+        self.measure();
+        self.jumps.lock().last.map(|at| at.elapsed())
+    }
+
+    fn measure(&self) {
+        let mut jumps = self.jumps.lock();
+        if let Some(seconds) = jumps.meter.get_or_insert_with(JumpMeter::start).take() {
+            jumps.last = Some(Instant::now());
+            drop(jumps);
+            tracing::info!(seconds, "the clock was set");
+        }
     }
 
     /// Records each step that the kernel reports. Never returns.
@@ -107,17 +129,14 @@ impl ClockSteps {
         const DECADE: Duration = Duration::from_secs(3650 * 86_400);
         const RETRY: Duration = Duration::from_secs(60);
 
-        let mut meter = JumpMeter::start();
+        self.measure();
         loop {
             if let Err(error) = wall_clock_reaches(SystemTime::now() + DECADE).await {
                 // The clock may be set meanwhile, so this counts as a step.
                 tracing::warn!(%error, "cannot watch the clock; retrying");
                 tokio::time::sleep(RETRY).await;
             }
-            if let Some(seconds) = meter.take() {
-                tracing::info!(seconds, "the clock was set");
-                *self.last_jump.lock() = Some(Instant::now());
-            }
+            self.measure();
             self.record();
         }
     }
@@ -216,6 +235,15 @@ mod tests {
         meter.wall += offset;
         assert_eq!(meter.take().unwrap() / 60, -10);
         assert_eq!(meter.take(), None);
+    }
+
+    #[test]
+    fn a_jump_is_known_before_the_kernel_reports_it() {
+        let steps = ClockSteps::new();
+        assert_eq!(steps.since_jump(), None);
+        steps.jumps.lock().meter.as_mut().unwrap().wall = UNIX_EPOCH;
+        let first = steps.since_jump().unwrap();
+        assert!(steps.since_jump().unwrap() >= first);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use sampan_config::Settings;
 use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_IN_USE, RECOVER_LATEST as LATEST};
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
+use sampan_util::clock::STEPS;
 use sampan_util::{Backoff, Shutdown, disk};
 use serde_json::json;
 
@@ -64,6 +65,7 @@ pub async fn run(
         jobs: [false, true].map(|is_offsite| {
             jobs::Jobs::new(Arc::clone(&settings), Arc::clone(&store), is_offsite)
         }),
+        started: Instant::now(),
         warnings: None,
         resting: HashMap::new(),
         boots: behind::ComparedBoots::default(),
@@ -80,6 +82,8 @@ struct Controller {
     settings: Arc<Settings>,
     calendar: Calendar,
     jobs: [jobs::Jobs; 2],
+    /// When this server became the leader.
+    started: Instant,
     warnings: Option<Warnings>,
     /// Until when a volume gets no new task, or a finished task is not handled again.
     resting: HashMap<String, Instant>,
@@ -149,7 +153,7 @@ impl Reconcile for Controller {
             let is_wanted = frequency != Frequency::Never;
             let running = nodes
                 .get(None, &volume.node)
-                .and_then(|node| backup_age(&node, &volume));
+                .and_then(|node| backup_age(&node, &volume, self.started.elapsed()));
             uploads = uploads.max(match running {
                 Some(_) => Uploads::Running,
                 None if is_wanted && status.failures > 0 => Uploads::Interrupted,
@@ -268,7 +272,9 @@ impl Controller {
             let name = node.metadata.name.as_deref().unwrap_or_default();
             for (id, task) in task::tasks(node) {
                 api.again_after(RECHECK);
-                let Some(outcome) = ending(node, &all, &id, &task, Timestamp::now())
+                let now = Timestamp::now();
+                let max_age = max_age(&task, self.started.elapsed(), STEPS.since_jump());
+                let Some(outcome) = ending(node, &all, &id, &task, now, max_age)
                     .filter(|_| !self.resting.contains_key(&id))
                 else {
                     continue;
@@ -277,11 +283,7 @@ impl Controller {
                     // Newer backups may have been recorded since its command was killed.
                     Action::Backup { .. } if !task.is_background => {}
                     Action::Backup { volumes, .. } => {
-                        let ended = end_of(
-                            task.created,
-                            Timestamp::now(),
-                            sampan_util::clock::STEPS.since_jump(),
-                        );
+                        let ended = end_of(task.created, now, max_age);
                         record_at(&api.client, name, volumes, &outcome, ended).await?
                     }
                     Action::Compare { .. } => behind::record(&api.client, name, &outcome).await?,
@@ -558,23 +560,31 @@ fn problems(
 }
 
 /// How long the volume's open backup has taken so far.
-fn backup_age(node: &Node, volume: &Volume) -> Option<SignedDuration> {
+fn backup_age(node: &Node, volume: &Volume, leading_for: Duration) -> Option<SignedDuration> {
     let is_its_backup = |task: &Task| matches!(&task.action, Action::Backup { volumes, .. } if volumes.contains(&volume.name));
     let (_, task) = task::tasks(node)
         .into_iter()
         .find(|(_, task)| is_its_backup(task))?;
-    Some(age_of(task.created, Timestamp::now()))
+    let now = Timestamp::now();
+    let max_age = max_age(&task, leading_for, STEPS.since_jump());
+    Some(age_of(task.created, now, max_age))
 }
 
-/// The time since `then` that has certainly passed: a jump of the clock must not time a task out.
-fn age_of(then: Timestamp, now: Timestamp) -> SignedDuration {
-    end_of(then, now, sampan_util::clock::STEPS.since_jump()).duration_since(then)
+/// How much of a task's age counts. A jump of the clock must not time it out, nor an earlier leader's clock, nor a power cut.
+/// A command's task ages through a power cut, because the command is gone.
+fn max_age(task: &Task, leading_for: Duration, since_jump: Option<Duration>) -> Option<Duration> {
+    let observed = task.is_background.then_some(leading_for);
+    observed.into_iter().chain(since_jump).min()
+}
+
+fn age_of(then: Timestamp, now: Timestamp, max_age: Option<Duration>) -> SignedDuration {
+    end_of(then, now, max_age).duration_since(then)
 }
 
 /// When a task ended, by the clock that it began with. A snapshot with a date from before a jump looks overdue, so the next
 /// one must be due.
-fn end_of(created: Timestamp, now: Timestamp, since_jump: Option<Duration>) -> Timestamp {
-    let limit = since_jump.and_then(|time| created.checked_add(time).ok());
+fn end_of(created: Timestamp, now: Timestamp, max_age: Option<Duration>) -> Timestamp {
+    let limit = max_age.and_then(|time| created.checked_add(time).ok());
     limit.map_or(now, |limit| limit.min(now))
 }
 
@@ -602,12 +612,13 @@ fn ending(
     id: &str,
     task: &Task,
     now: Timestamp,
+    max_age: Option<Duration>,
 ) -> Option<Outcome> {
     let report = task::report(node, id);
-    let age = age_of(task.created, now);
+    let age = age_of(task.created, now, max_age);
     let name = node.metadata.name.as_deref().unwrap_or_default();
     if let Some(outcome) = report.as_ref().and_then(|report| report.outcome.clone()) {
-        return (task.is_background || age_of(outcome.finished, now) > ABANDONED)
+        return (task.is_background || age_of(outcome.finished, now, max_age) > ABANDONED)
             .then_some(outcome);
     }
     let error = match &task.action {
@@ -642,6 +653,39 @@ mod tests {
             assert_eq!(
                 end_of(at(1000), at(now), since_jump.map(Duration::from_secs)),
                 at(expected)
+            );
+        }
+    }
+
+    #[test]
+    fn a_node_gets_time_to_respond_after_a_jump_or_a_change_of_leader() {
+        let node = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let node = serde_json::from_value(node).unwrap();
+        let now = Timestamp::constant(1_800_000_000, 0);
+        for (is_background, leading_for, since_jump, times_out) in [
+            (true, 1, None, false),
+            (true, 1, Some(60), false),
+            (true, 60, Some(1), false),
+            (true, 6, None, true),
+            (true, 60, Some(6), true),
+            (false, 60, Some(1), false),
+            (false, 1, None, true),
+        ] {
+            let task = Task {
+                created: Timestamp::UNIX_EPOCH,
+                is_background,
+                action: Action::Probe,
+            };
+            let max_age = max_age(
+                &task,
+                Duration::from_mins(leading_for),
+                since_jump.map(Duration::from_mins),
+            );
+            let ended = ending(&node, &[], "id", &task, now, max_age);
+            assert_eq!(
+                ended.is_some(),
+                times_out,
+                "{is_background} {leading_for} {since_jump:?}"
             );
         }
     }
@@ -701,6 +745,7 @@ mod tests {
                 "id",
                 &task,
                 Timestamp::constant(minutes * 60, 0),
+                None,
             );
             let error = ended.and_then(|outcome| outcome.error).unwrap_or_default();
             assert!(

@@ -116,7 +116,14 @@ fn status_is_clean(machine: &PoweredMachine) {
     let what = format!("`sampan status` is clean on {}", machine.name);
     poll(&what, || {
         let report = machine.try_shell("sampan status 2>&1")?;
-        let complaints = ["see the problems", "warning:", "problem:"];
+        // A server that gave up on the list of problems does not know that there are none.
+        let complaints = [
+            "see the problems",
+            "warning:",
+            "problem:",
+            "FAILED",
+            "no result within",
+        ];
         let is_clean = !complaints.iter().any(|words| report.contains(words));
         is_clean.then_some(()).ok_or(report)
     });

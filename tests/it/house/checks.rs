@@ -105,11 +105,10 @@ fn cluster_is_healthy(house: &House) {
             house.machines[0].try_shell("sampan member list")?,
         )
     });
-    std::thread::scope(|scope| {
-        for machine in house.nodes() {
-            scope.spawn(move || status_is_clean(machine));
-        }
-    });
+    // In turn, because a list of problems has a time limit, and these machines share their CPUs.
+    for machine in house.nodes() {
+        status_is_clean(machine);
+    }
 }
 
 fn status_is_clean(machine: &PoweredMachine) {

@@ -247,7 +247,11 @@ const ROWS: &[(&str, &str)] = &[
         "k get cm cm -o yaml | sed 's/resourceVersion: .*/resourceVersion: \"1\"/' | k replace -f -",
         "the object has been modified",
     ),
-    // Kinds of one's own.
+    // Kinds of one's own. A new one must not have `conditions: null`, on which `wait` fails.
+    (
+        "k create -f definition --dry-run=server -o jsonpath={.status}",
+        r#"{"acceptedNames":{"kind":"","plural":""},"storedVersions":["v1"]}"#,
+    ),
     (
         "k apply -f definition && k wait --for=condition=Established crd/boats.kubectl.test",
         "condition met",

@@ -43,6 +43,8 @@ const MAX_SLEEP: Duration = Duration::from_hours(1);
 const RECHECK: Duration = Duration::from_secs(60);
 /// After a failed task. Without jitter, every attempt could meet the same moment of a link that drops regularly.
 const RETRY: Backoff = Backoff::new(RECHECK, RECHECK);
+/// An app waits for its recovery, so the first retry comes sooner. That also shifts it further than jitter does.
+const RECOVERY_RETRY: Backoff = Backoff::new(SETTLE, RECHECK);
 const RESPONSE_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 /// A backup that takes longer gets a Warning, but goes on: a first upload can take days.
 const SLOW_BACKUP: SignedDuration = SignedDuration::from_hours(24);
@@ -279,6 +281,7 @@ impl Controller {
                 else {
                     continue;
                 };
+                let mut retry = RETRY.delay(0);
                 match &task.action {
                     // Newer backups may have been recorded since its command was killed.
                     Action::Backup { .. } if !task.is_background => {}
@@ -288,7 +291,11 @@ impl Controller {
                     }
                     Action::Compare { .. } => behind::record(&api.client, name, &outcome).await?,
                     Action::Recover { volume, .. } => {
-                        self.record_recovery(api, name, volume, &outcome).await?
+                        let volume = Volume::get(&api.client, volume).await?;
+                        if let Some(volume) = volume.filter(|volume| volume.node == name) {
+                            retry = RECOVERY_RETRY.delay(volume.status().failures);
+                            self.record_recovery(api, &volume, &outcome).await?
+                        }
                     }
                     _ => {}
                 }
@@ -297,7 +304,7 @@ impl Controller {
                 self.rest(
                     task.action.volumes(),
                     if outcome.error.is_some() {
-                        RETRY.delay(0)
+                        retry
                     } else {
                         SETTLE
                     },
@@ -310,16 +317,10 @@ impl Controller {
     async fn record_recovery(
         &mut self,
         api: &Reconciler,
-        node: &str,
-        name: &str,
+        volume: &Volume,
         outcome: &Outcome,
     ) -> Result<(), Error> {
-        let Some(volume) = Volume::get(&api.client, name)
-            .await?
-            .filter(|volume| volume.node == node)
-        else {
-            return Ok(());
-        };
+        let (node, name) = (volume.node.as_str(), volume.name.as_str());
         if outcome.error.is_some() {
             // The owner may have chosen meanwhile.
             if !volume.awaits_recovery() {

@@ -104,7 +104,7 @@
 //! | a scheduler plugin | `src/control-plane/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/control-plane/scheduler/plugins.rs` |
 //! | an admission plugin | `src/control-plane/apiserver/admission/<name>.rs` | the chain in `src/control-plane/apiserver/admission.rs` |
 //! | a default role or binding | – | a block of `src/control-plane/apiserver/auth/bootstrap/policy.txt` |
-//! | an end-to-end test | `tests/it/<name>.rs` | `tests/it/main.rs` |
+//! | an end-to-end test | `tests/it/<group>/<name>.rs` | `tests/it/main.rs` |
 //! | a measurement | `tests/bench/<name>.rs` | `MEASUREMENTS` in `tests/bench/main.rs` |
 //!
 //! A kind behaves like every other kind until a row says otherwise. A row is found by group and kind, so

@@ -1,7 +1,7 @@
 //! Errors that reach a client through the API server.
 //!
 //! Those of admission and of the proxy subresource are upstream's texts, which clients rely on. The others are written
-//! by `store`, `net` and `client`; `tests/it/why/reasons.rs` compares them with their types.
+//! by `store`, `net` and `client`; `tests/it/operate/why/reasons.rs` compares them with their types.
 
 use crate::Template;
 

@@ -1,4 +1,4 @@
-//! Storage and membership rules. Whole clusters are simulated in tests/it/ha.
+//! Storage and membership rules. Whole clusters are simulated in tests/it/cluster/ha.
 #![allow(clippy::unwrap_used)]
 
 mod damage;

@@ -1,9 +1,11 @@
 //! ClusterRole aggregation: fills an aggregated role with the rules of the roles that its `aggregationRule` selects.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
+use parking_lot::Mutex;
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
@@ -28,9 +30,8 @@ impl Controller for AggregationController {
     type Observed = Observed;
 
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
-        let roles = watches.reads::<ClusterRole>();
-        let all = roles.clone();
-        watches.mapped::<ClusterRole>(move |change| keys_of(change, &all));
+        let aggregated = Mutex::new(BTreeSet::new());
+        let roles = watches.mapped(move |change| keys_of(change, &mut aggregated.lock()));
         Self { roles }
     }
 
@@ -71,8 +72,9 @@ impl Controller for AggregationController {
     }
 }
 
-/// A change to any role can affect every aggregated role.
-fn keys_of(change: &Change<ClusterRole>, roles: &Lister<ClusterRole>) -> Vec<ObjectKey> {
+/// A change to any role can affect every aggregated role. `aggregated` tracks their keys, because listing the roles would
+/// parse all of them for each change.
+fn keys_of(change: &Change<ClusterRole>, aggregated: &mut BTreeSet<ObjectKey>) -> Vec<ObjectKey> {
     if let Change::Applied {
         old: Some(old),
         new,
@@ -83,23 +85,38 @@ fn keys_of(change: &Change<ClusterRole>, roles: &Lister<ClusterRole>) -> Vec<Obj
     {
         return Vec::new();
     }
-    let mut keys: Vec<ObjectKey> = roles
-        .list(None)
-        .iter()
-        .filter(|role| role.aggregation_rule.is_some())
-        .map(|role| ObjectKey::of(&role.metadata))
-        .collect();
-    let own = ObjectKey::of(&change.object().metadata);
-    if !keys.contains(&own) {
-        keys.push(own);
-    }
-    keys
+
+    let key = ObjectKey::of(&change.object().metadata);
+    match change {
+        Change::Applied { new, .. } if new.aggregation_rule.is_some() => aggregated.insert(key),
+        _ => aggregated.remove(&key),
+    };
+    aggregated.iter().cloned().collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fixtures::{at, object};
+
+    #[test]
+    fn a_change_queues_the_roles_that_are_aggregated_now() {
+        let view: Arc<ClusterRole> = Arc::new(object(
+            json!({"metadata": {"name": "view"}, "aggregationRule": {}}),
+        ));
+        let plain: Arc<ClusterRole> = Arc::new(object(json!({"metadata": {"name": "plain"}})));
+        let added = |role| Change::Applied {
+            old: None,
+            new: Arc::clone(role),
+        };
+        let only_view = [ObjectKey::of(&view.metadata)];
+
+        let mut aggregated = BTreeSet::new();
+        assert_eq!(keys_of(&added(&plain), &mut aggregated), []);
+        assert_eq!(keys_of(&added(&view), &mut aggregated), only_view);
+        assert_eq!(keys_of(&Change::Deleted(plain), &mut aggregated), only_view);
+        assert_eq!(keys_of(&Change::Deleted(view), &mut aggregated), []);
+    }
 
     #[test]
     fn rules_are_gathered_once() {

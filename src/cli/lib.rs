@@ -51,6 +51,7 @@ const MAX_HELP_WIDTH: usize = 110;
 
 /// A subcommand: how it is parsed and what it does.
 struct Subcommand {
+    name: &'static str,
     cli: fn() -> Command,
     run: fn(&ArgMatches) -> anyhow::Result<()>,
 }
@@ -62,130 +63,162 @@ struct Reported;
 
 static COMMANDS: &[Subcommand] = &[
     Subcommand {
+        name: "server",
         cli: server::cli,
         run: server::run,
     },
     Subcommand {
+        name: "agent",
         cli: agent::cli,
         run: agent::run,
     },
     Subcommand {
+        name: "scratch",
         cli: scratch::cli,
         run: scratch::run,
     },
     Subcommand {
+        name: "check",
         cli: check::cli,
         run: check::run,
     },
     Subcommand {
+        name: "status",
         cli: status::cli,
         run: status::run,
     },
     Subcommand {
+        name: "why",
         cli: why::cli,
         run: why::run,
     },
     Subcommand {
+        name: "dashboard",
         cli: dashboard::cli,
         run: dashboard::run,
     },
     Subcommand {
+        name: "notify",
         cli: notify::cli,
         run: notify::run,
     },
     Subcommand {
+        name: "token",
         cli: token::cli,
         run: token::run,
     },
     Subcommand {
+        name: "kubeconfig",
         cli: kubeconfig::cli,
         run: kubeconfig::run,
     },
     Subcommand {
+        name: "node",
         cli: node::cli,
         run: node::run,
     },
     Subcommand {
+        name: "member",
         cli: member::cli,
         run: member::run,
     },
     Subcommand {
+        name: "secrets-encrypt",
         cli: secrets_encrypt::cli,
         run: secrets_encrypt::run,
     },
     Subcommand {
+        name: "backup",
         cli: backup::cli,
         run: backup::run,
     },
     Subcommand {
+        name: "restore",
         cli: restore::cli,
         run: restore::run,
     },
     Subcommand {
+        name: "volume",
         cli: volume::cli,
         run: volume::run,
     },
     Subcommand {
+        name: "undo",
         cli: undo::cli,
         run: undo::run,
     },
     Subcommand {
+        name: "image",
         cli: image::cli,
         run: image::run,
     },
     Subcommand {
+        name: "compose",
         cli: compose::cli,
         run: compose::run,
     },
     Subcommand {
+        name: "upgrade",
         cli: upgrade::cli,
         run: upgrade::run,
     },
     Subcommand {
+        name: "certificate",
         cli: certificate::cli,
         run: certificate::run,
     },
     Subcommand {
+        name: "inspect",
         cli: inspect::cli,
         run: inspect::run,
     },
     Subcommand {
+        name: "kubectl",
         cli: || tools::KUBECTL.cli(),
         run: |matches| tools::KUBECTL.run(matches),
     },
     Subcommand {
+        name: "ctr",
         cli: || tools::CTR.cli(),
         run: |matches| tools::CTR.run(matches),
     },
     Subcommand {
+        name: "crictl",
         cli: || tools::CRICTL.cli(),
         run: |matches| tools::CRICTL.run(matches),
     },
     Subcommand {
+        name: "install",
         cli: install::cli,
         run: install::run,
     },
     Subcommand {
+        name: "migrate",
         cli: migrate::cli,
         run: migrate::run,
     },
     Subcommand {
+        name: "replaced",
         cli: replaced::cli,
         run: replaced::run,
     },
     Subcommand {
+        name: "stop-all",
         cli: stop_all::cli,
         run: stop_all::run,
     },
     Subcommand {
+        name: "uninstall",
         cli: uninstall::cli,
         run: uninstall::run,
     },
     Subcommand {
+        name: "completion",
         cli: completion::cli,
         run: completion::run,
     },
     Subcommand {
+        name: "version",
         cli: version::cli,
         run: version::run,
     },
@@ -219,7 +252,7 @@ pub fn main(mut arguments: Vec<OsString>) -> ExitCode {
     {
         return exit_code(result);
     }
-    let matches = match command().try_get_matches_from(&arguments) {
+    let matches = match parse(&arguments) {
         Ok(matches) => matches,
         Err(error) => return options::report(&error),
     };
@@ -237,7 +270,21 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
+/// Parses a command line. If it names a subcommand, only that one's options are built: all of them take longer than most commands.
+pub fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let named = arguments.get(1).and_then(|word| find(word.to_str()?));
+    command_with(named.map_or(COMMANDS, std::slice::from_ref)).try_get_matches_from(arguments)
+}
+
+fn find(name: &str) -> Option<&'static Subcommand> {
+    COMMANDS.iter().find(|command| command.name == name)
+}
+
 fn command() -> Command {
+    command_with(COMMANDS)
+}
+
+fn command_with(subcommands: &[Subcommand]) -> Command {
     let command = Command::new("sampan")
         .about("Kubernetes in one small executable, for edge devices and homelabs")
         .version(version::VERSION)
@@ -245,7 +292,7 @@ fn command() -> Command {
         .max_term_width(MAX_HELP_WIDTH)
         .subcommand_required(true)
         .arg_required_else_help(true)
-        .subcommands(COMMANDS.iter().map(|command| (command.cli)()));
+        .subcommands(subcommands.iter().map(|command| (command.cli)()));
     examples::add(command, "")
 }
 
@@ -253,10 +300,7 @@ fn dispatch(matches: &ArgMatches) -> anyhow::Result<()> {
     let Some((name, arguments)) = matches.subcommand() else {
         anyhow::bail!("no subcommand was given; see `sampan --help`");
     };
-    let found = COMMANDS
-        .iter()
-        .find(|command| (command.cli)().get_name() == name);
-    match found {
+    match find(name) {
         Some(command) => (command.run)(arguments),
         None => anyhow::bail!("unknown subcommand {name}"),
     }
@@ -267,6 +311,9 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         super::command().debug_assert();
+        for command in super::COMMANDS {
+            assert_eq!((command.cli)().get_name(), command.name);
+        }
     }
 
     fn help(line: &str) -> String {

@@ -80,9 +80,7 @@ mod operate {
     pub mod dashboard;
     pub mod inspect;
     pub mod install;
-    pub mod json_paths;
     pub mod k3s;
-    pub mod manual;
     pub mod migrate;
     pub mod notify;
     pub mod schedule;

@@ -3,6 +3,8 @@
 
 mod api_tables;
 mod http_framing;
+mod json_paths;
 mod layers;
 mod licences;
+mod manual;
 mod support;

@@ -1,13 +1,11 @@
 //! Every `sampan` command line of the README and `docs/` is one that the executable parses.
 //!
-//! Each line is given to the executable with `--help` at its end, so nothing runs. That checks subcommands, flags, the number of
+//! Each line is parsed with `--help` at its end, as prose often shows half a command. That checks subcommands, flags, the number of
 //! positional arguments and the values that have a type. It does not notice that a required argument is missing.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-
-use crate::support::output;
 
 /// These pass their arguments, `--help` included, to another program.
 const TOOLS: &[&str] = &["kubectl", "ctr", "crictl"];
@@ -59,15 +57,17 @@ impl Call {
                 "after `--`, the command would run instead of printing its help".to_owned(),
             );
         }
-        let result =
-            output(Command::new(env!("CARGO_BIN_EXE_sampan")).args(self.as_help_request()));
-        let stderr = String::from_utf8_lossy(&result.stderr);
-        let error = stderr.lines().next().unwrap_or_default();
+        let words = ["sampan"].into_iter().chain(self.as_help_request());
+        let message = match sampan_cli::parse(&Vec::from_iter(words.map(OsString::from))) {
+            Err(error) if error.use_stderr() => error.to_string(),
+            _ => return Ok(()),
+        };
+        let error = message.lines().next().unwrap_or_default();
 
         let last_word = self.arguments.last().unwrap();
         let only_names_a_flag = self.context == Context::Prose
             && error.contains(&format!("a value is required for '{last_word} "));
-        if result.status.success() || only_names_a_flag {
+        if only_names_a_flag {
             Ok(())
         } else {
             Err(error.to_owned())

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::{SETTLE, wake_at};
 use crate::Volume;
-use crate::repository::config::{ClusterJob, Config, Policy, SCHEDULE, VOLUMES};
+use crate::repository::config::{ClusterJob, Config, Policy, SCHEDULE, Status, VOLUMES};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, cluster, maintenance, offsite, setup, sha256};
@@ -33,8 +33,21 @@ pub(super) struct Jobs {
     /// The off-site repository that the running job uses.
     address: Option<String>,
     running: Option<Job<()>>,
-    /// The ConfigMap's version when the last job began, and when that ended. While the cache shows that version, it lags.
-    last: Option<(Option<String>, Instant)>,
+    last: Option<LastRun>,
+}
+
+/// The job that was started last.
+struct LastRun {
+    job: ClusterJob,
+    status_before: Status,
+    ended: Instant,
+}
+
+impl LastRun {
+    /// Whether the cache may still lack the job's result. The status is a job's last write, so no other change proves anything.
+    fn is_unseen(&self, cached: &Config) -> bool {
+        cached.status(self.job) == self.status_before && self.ended.elapsed() < SETTLE
+    }
 }
 
 pub(super) fn failures(config: &Config) -> impl Iterator<Item = String> {
@@ -69,21 +82,21 @@ impl Jobs {
     ) {
         if self.is_offsite && self.address.as_deref() != config.offsite() {
             (self.address, self.running) = (config.offsite().map(str::to_owned), None);
+            self.last = None;
         }
         if let Some(job) = &mut self.running {
             if job.take_result().is_none() {
                 return;
             }
             self.running = None;
-            self.last
-                .iter_mut()
-                .for_each(|(_, ended)| *ended = Instant::now());
+            if let Some(last) = &mut self.last {
+                last.ended = Instant::now();
+            }
         }
-        let version = &config.0.metadata.resource_version;
         if self
             .last
             .as_ref()
-            .is_some_and(|(before, ended)| before == version && ended.elapsed() < SETTLE)
+            .is_some_and(|last| last.is_unseen(config))
         {
             api.again_after(SETTLE);
             return;
@@ -114,7 +127,11 @@ impl Jobs {
         );
         let policy = config.settings();
         let schedule = settings.backups.schedule.clone();
-        self.last = Some((version.clone(), Instant::now()));
+        self.last = Some(LastRun {
+            job,
+            status_before: config.status(job),
+            ended: Instant::now(),
+        });
         self.running = Some(Job::spawn(api.waker(), |control| async move {
             let result = execute(job, &client, settings, &*store, policy, control.clone()).await;
             match &result {
@@ -294,5 +311,27 @@ async fn execute(
         ClusterJob::Check => {
             maintenance::check(client, restic, maintenance::CheckScope::NextPart).await
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn only_its_status_shows_that_a_job_has_ended() {
+        let job = ClusterJob::Offsite;
+        let last = LastRun {
+            job,
+            status_before: Status::default(),
+            ended: Instant::now(),
+        };
+        let cached = |key: &str| {
+            let status = json!(Status::succeeded(Timestamp::UNIX_EPOCH)).to_string();
+            Config(serde_json::from_value(json!({"data": {key: status}})).unwrap())
+        };
+        assert!(last.is_unseen(&cached(ClusterJob::Backup.name())));
+        assert!(!last.is_unseen(&cached(job.name())));
     }
 }

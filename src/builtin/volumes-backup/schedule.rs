@@ -12,7 +12,9 @@ use crate::repository::config::{ClusterJob, Status};
 
 const INTERVAL_ANNOTATION: &str = "sampan.io/backup-interval";
 const MIN_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
-/// After a failure, and before a new volume's first backup.
+/// After the first and second failure in a row, whose cause is often brief, such as a node that is still starting.
+const EARLY_RETRY: SignedDuration = SignedDuration::from_mins(1);
+/// After further failures, and before a new volume's first backup.
 const RETRY: SignedDuration = SignedDuration::from_mins(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,9 +122,10 @@ impl Calendar {
                 .unwrap_or(Timestamp::MAX),
             Frequency::Every(interval) => later(last, interval),
         };
-        match status.failures > 0 || status.last_attempt.is_none() {
-            true => regular.min(later(last, RETRY)),
-            false => regular,
+        match status.failures {
+            0 if status.last_attempt.is_some() => regular,
+            1 | 2 => regular.min(later(last, EARLY_RETRY)),
+            _ => regular.min(later(last, RETRY)),
         }
     }
 }
@@ -173,7 +176,9 @@ mod tests {
         for (frequency, last, failures, expected) in [
             (Frequency::OnSchedule, None, 0, "02T07:10"),
             (Frequency::OnSchedule, Some("02T07:30"), 0, "02T12:00"),
-            (Frequency::OnSchedule, Some("02T07:30"), 1, "02T07:40"),
+            (Frequency::OnSchedule, Some("02T07:30"), 1, "02T07:31"),
+            (Frequency::OnSchedule, Some("02T07:30"), 2, "02T07:31"),
+            (Frequency::OnSchedule, Some("02T07:30"), 3, "02T07:40"),
             (Frequency::OnSchedule, Some("30T00:00"), 0, "02T08:00"),
             (hourly, Some("02T07:30"), 0, "02T08:30"),
         ] {

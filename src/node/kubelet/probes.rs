@@ -5,6 +5,7 @@
 
 mod grpc;
 pub mod pauses;
+mod timing;
 
 use crate::handlers::{Handlers, HttpCall, ProbeOutcome, port_number};
 use jiff::Timestamp;
@@ -13,9 +14,10 @@ use sampan_client::Recorder;
 use sampan_reasons::kubelet::{self as reasons, PROBE_ERRORED, PROBE_FAILED};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout, timeout_at};
 
 use crate::events::container_reference;
+use timing::ProbeTiming;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ProbeKind {
@@ -88,12 +90,6 @@ fn seconds(value: Option<i32>, default: u64) -> Duration {
     Duration::from_secs(given.unwrap_or(default))
 }
 
-/// The delay before the first probe of a container that has run for `age`. Containers older than
-/// the agent add a jitter of `share` periods; otherwise they would all be probed in lockstep.
-fn first_after(delay: Duration, age: Duration, period: Duration, share: f64) -> Duration {
-    delay.saturating_sub(age) + period.mul_f64(share)
-}
-
 /// Runs a probe until its final verdict, or until the task is dropped with its container.
 pub async fn run(
     kind: ProbeKind,
@@ -105,36 +101,38 @@ pub async fn run(
     let Some(probe) = kind.of(&target.container).cloned() else {
         return;
     };
-    let period = seconds(probe.period_seconds, 10);
     let limit = seconds(probe.timeout_seconds, 1);
-    let delay = Duration::from_secs(
-        probe
-            .initial_delay_seconds
-            .and_then(|d| u64::try_from(d).ok())
-            .unwrap_or_default(),
-    );
     let age = Timestamp::now().duration_since(target.started_at);
     let age = Duration::try_from(age).unwrap_or_default();
     let was_there = target.started_at < target.agent_began_at;
-    let share = if was_there { rand::random() } else { 0.0 };
-    let first = first_after(delay, age, period, share);
-    let mut ticks = interval_at(Instant::now() + first, period);
+    let jitter = was_there.then(rand::random);
+    let timing = ProbeTiming::new(kind, &probe, &target.container, age, jitter);
+
+    let origin = Instant::now();
+    let mut ticks = interval_at(origin + timing.first_regular, timing.period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut next_extra = timing.first_extra;
     let mut counter = ThresholdCounter::default();
     loop {
-        ticks.tick().await;
-        let (uid, began) = (crate::pod::uid(&target.pod), std::time::Instant::now());
-        if pauses::was_paused(uid, began) {
-            continue;
-        }
-        let outcome = once(&probe, &target, &handlers, limit).await;
-        if !matches!(outcome, ProbeOutcome::Success) && pauses::was_paused(uid, began) {
-            continue;
-        }
-        let Some(result) = judge(kind, &target, outcome, &recorder) else {
-            continue;
+        let is_extra = if let Some(due) = next_extra {
+            timeout_at(origin + due, ticks.tick()).await.is_err()
+        } else {
+            ticks.tick().await;
+            false
         };
-        let Some(verdict) = counter.count(result, &probe) else {
+
+        let result = match once_unless_paused(&probe, &target, &handlers, limit).await {
+            Some(outcome) if !is_extra => judge(kind, &target, outcome, &recorder),
+            Some(ProbeOutcome::Success | ProbeOutcome::Warning(_)) => Some(true),
+            _ => None,
+        };
+        if result == Some(true) {
+            next_extra = None;
+        } else if next_extra.is_some() {
+            next_extra = timing.extra_after(origin.elapsed());
+        }
+
+        let Some(verdict) = result.and_then(|result| counter.count(result, &probe)) else {
             continue;
         };
         report(verdict);
@@ -172,6 +170,23 @@ fn judge(
             None
         }
     }
+}
+
+/// Probes once. `None` if a backup has frozen the Pod, which is no failure of the app.
+async fn once_unless_paused(
+    probe: &Probe,
+    target: &ProbeTarget,
+    handlers: &Handlers,
+    limit: Duration,
+) -> Option<ProbeOutcome> {
+    let uid = crate::pod::uid(&target.pod);
+    let began = std::time::Instant::now();
+    if pauses::was_paused(uid, began) {
+        return None;
+    }
+    let outcome = once(probe, target, handlers, limit).await;
+    let counts = matches!(outcome, ProbeOutcome::Success) || !pauses::was_paused(uid, began);
+    counts.then_some(outcome)
 }
 
 async fn once(
@@ -236,16 +251,6 @@ fn expanded(command: &[String], container: &Container) -> Vec<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-
-    #[test]
-    fn containers_of_before_are_not_probed_all_at_once() {
-        let [delay, age, period] = [5, 2, 10].map(Duration::from_secs);
-        assert_eq!(first_after(delay, age, period, 0.0), Duration::from_secs(3));
-        assert_eq!(
-            first_after(delay, period, period, 0.3),
-            Duration::from_secs(3)
-        );
-    }
 
     #[test]
     fn verdicts_need_their_thresholds() {

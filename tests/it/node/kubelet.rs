@@ -70,6 +70,7 @@ scenarios! {
         liveness => probes::liveness,
         readiness => probes::readiness,
         startup => probes::startup,
+        slow_start => probes::slow_start,
         grpc => probes::grpc,
         environment => volumes::environment,
         missing_references => volumes::missing_references,

@@ -159,6 +159,28 @@ pub(super) fn startup(scene: &Scene<'_>) {
     );
 }
 
+/// With a period of an hour, only extra attempts can make the Pods ready, and one counted failure would restart them.
+pub(super) fn slow_start(scene: &Scene<'_>) {
+    let probe = "{httpGet: {path: /ok, port: 8080}, periodSeconds: 3600, failureThreshold: 1}";
+    let pods = ["readiness", "startup"];
+    for pod in pods {
+        let probes = format!(", {pod}Probe: {probe}, livenessProbe: {probe}");
+        scene.pod(pod, &main_container(&format!("sleep 2; {HTTPD}"), &probes));
+    }
+    for pod in pods {
+        let pod = format!("pod/{pod}");
+        scene.ready(&pod);
+        let restarts = scene.field(&pod, "{.status.containerStatuses[0].restartCount}");
+        scene.is(&pod, &restarts, "0");
+    }
+
+    let events = scene.field("events", "{.items[*].message}");
+    assert!(
+        !events.contains("Startup probe") && !events.contains("Liveness probe"),
+        "{events}"
+    );
+}
+
 pub(super) fn grpc(scene: &Scene<'_>) {
     const PORT: u16 = 18081;
     let status = Arc::new(AtomicU8::new(2));

@@ -420,7 +420,13 @@ fn api_down(scene: &mut Scene) -> String {
             .filter(|found| *found != scene.pod)
             .ok_or_else(|| "no other process".to_owned())
     });
-    std::thread::sleep(QUIET);
+    stays("the container keeps running without the API", || {
+        let found = namespace_of_process(&sleeps);
+        let is_the_same = found.as_ref() == Some(&scene.pod);
+        is_the_same
+            .then_some(())
+            .ok_or(format!("its process is {found:?}"))
+    });
     scene.cluster.start_server();
     scene.cluster.wait_ready();
     let restarts = eventually("the restart is told", || {

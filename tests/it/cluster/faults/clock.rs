@@ -191,8 +191,6 @@ async fn without_a_clock() -> &'static str {
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();
     let (plane, clock) = start_at(-i64::try_from(now.as_secs()).unwrap() + 10);
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    clock.jump(0);
     let deadline = std::time::Instant::now() + PATIENCE;
     while !plane
         .sampan
@@ -207,6 +205,7 @@ async fn without_a_clock() -> &'static str {
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    clock.jump(0);
     // Our clock is right: for us the certificates must be valid now.
     let rest = Rest::admin(&plane, "default");
     rest.ready().await.unwrap();

@@ -154,6 +154,30 @@ pub fn long() -> bool {
     std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1")
 }
 
+/// The seed of a test's random choices: `SAMPAN_TEST_SEED`, which `tests/run --long` draws anew, or else the fixed one.
+pub fn seed_or(fixed: u64) -> u64 {
+    let given = std::env::var("SAMPAN_TEST_SEED");
+    given.map_or(fixed, |text| {
+        text.parse().expect("SAMPAN_TEST_SEED is not a number")
+    })
+}
+
+/// How long a long form may repeat itself. Only a slice of `--long` has a limit.
+pub fn repeat_limit() -> Duration {
+    let seconds = std::env::var("SAMPAN_TEST_REPEAT_SECONDS");
+    seconds.map_or(Duration::MAX, |text| {
+        Duration::from_secs(text.parse().unwrap())
+    })
+}
+
+/// The rounds that begin within the [`repeat_limit`].
+pub fn in_time<I: IntoIterator>(rounds: I) -> impl Iterator<Item = I::Item> {
+    let started = Instant::now();
+    rounds
+        .into_iter()
+        .take_while(move |_| started.elapsed() < repeat_limit())
+}
+
 /// How long a test waits for what must come: no machine is so busy that it takes longer. What comes is not waited for
 /// any longer than it takes; how fast things are is measured by `tests/bench`.
 pub const PATIENCE: Duration = Duration::from_secs(180);

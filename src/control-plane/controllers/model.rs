@@ -40,14 +40,18 @@ use tokio::time::Instant;
 use crate::runtime::{Context, Controller, entry};
 use crate::{Settings, json, owner, pods};
 
-/// One seed per sequence; `SAMPAN_TEST_SEED` selects a single one.
+/// One seed per sequence; `SAMPAN_TEST_SEED` selects a single one, or the first of the long form.
 fn seeds() -> Range<u64> {
-    let one = std::env::var("SAMPAN_TEST_SEED").ok();
-    if let Some(seed) = one.and_then(|seed| seed.parse().ok()) {
-        return seed..seed + 1;
-    }
+    let given = std::env::var("SAMPAN_TEST_SEED").ok();
+    let given: Option<u64> = given.and_then(|seed| seed.parse().ok());
     let long = std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1");
-    0..if long { 100 } else { 6 }
+    let count = match given {
+        _ if long => 100,
+        Some(_) => 1,
+        None => 6,
+    };
+    let first = given.unwrap_or_default();
+    first..first + count
 }
 
 const ROUNDS: usize = 4;

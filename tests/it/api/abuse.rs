@@ -17,8 +17,8 @@ use sampan_net::{ClientConfig, ClientTls, HttpClient, TcpDialer, Trust, full};
 use serde_json::{Value, json};
 
 use crate::api::rows;
-use crate::support::long;
 use crate::support::process::{ADMIN_TOKEN, ControlPlane};
+use crate::support::{long, seed_or};
 use connections::{broken_http1, broken_http2, idle_connections, slow_clients};
 use inputs::{Call, bad_patches, bad_queries, heavy_bodies, mutated_objects, unknown_paths};
 use raw::Door;
@@ -260,7 +260,7 @@ fn no_request_brings_the_server_down() {
 }
 
 async fn abuse() {
-    let seed: u64 = rand::random();
+    let seed = seed_or(1);
     let mut random = SmallRng::seed_from_u64(seed);
     let plane = ControlPlane::start(&["--disable-scheduler", "--disable-controller-manager"]);
     let files = raw::many_files();

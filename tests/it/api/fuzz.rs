@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::api::abuse::mutate;
 use crate::api::rows;
-use crate::support::{long, output};
+use crate::support::{long, output, repeat_limit, seed_or};
 use targets::{TARGETS, Target};
 
 /// So much processor time may one input take in a build without optimisation.
@@ -96,7 +96,11 @@ fn run(name: &'static str, target: Target, inputs: usize, seed: u64) -> Outcome 
     let mut random = SmallRng::seed_from_u64(seed);
     let mut faults = Vec::new();
     let begun = Instant::now();
-    for number in 0..inputs {
+    // Two targets run at a time.
+    let limit = repeat_limit() / u32::try_from(TARGETS.len().div_ceil(2)).unwrap();
+    let mut tried = 0;
+    for number in (0..inputs).take_while(|_| begun.elapsed() < limit) {
+        tried += 1;
         let first = &seeds[number % seeds.len()];
         let input = match number / seeds.len() {
             0 => first.clone(),
@@ -117,7 +121,7 @@ fn run(name: &'static str, target: Target, inputs: usize, seed: u64) -> Outcome 
     }
     Outcome {
         name,
-        inputs,
+        inputs: tried,
         took: begun.elapsed(),
         faults,
     }
@@ -185,7 +189,7 @@ fn no_parser_panics() {
 }
 
 fn fuzz() {
-    let seed = 20_260_601;
+    let seed = seed_or(20_260_601);
     let inputs = if long() {
         LONG.div_ceil(TARGETS.len())
     } else {

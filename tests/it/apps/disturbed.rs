@@ -21,7 +21,7 @@ use tokio::runtime::Runtime;
 use crate::support::process::ControlPlane;
 use crate::support::rest::Rest;
 use crate::support::webhook::{Webhook, admission};
-use crate::support::{PATIENCE, attempt, eventually, long, run};
+use crate::support::{PATIENCE, attempt, eventually, long, run, seed_or};
 
 const PART: &str = "kube-controller-manager";
 const COMPLETIONS: usize = 12;
@@ -307,10 +307,7 @@ fn is(found: usize, wanted: usize) -> Result<(), String> {
 
 #[test]
 fn controllers_that_are_disturbed_come_to_rest_by_themselves() {
-    let seed = std::env::var("SAMPAN_TEST_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok());
-    let seed: u64 = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
+    let seed = seed_or(1);
     println!("disturbed: SAMPAN_TEST_SEED={seed}");
     let answers = Arc::new(AtomicBool::new(false));
     let answering = Arc::clone(&answers);

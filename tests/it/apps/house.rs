@@ -30,7 +30,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
 use crate::support::site::Site;
-use crate::support::{long, netns};
+use crate::support::{in_time, long, netns, seed_or};
 use events::{Event, MEASURE, TABLE};
 use setup::House;
 
@@ -104,11 +104,7 @@ impl Faults {
 
 #[test]
 fn the_apps_and_their_data_survive_what_happens_in_a_house() {
-    let seed = match std::env::var("SAMPAN_TEST_SEED") {
-        Ok(text) => text.parse().expect("SAMPAN_TEST_SEED is not a number"),
-        Err(_) if long() => rand::random(),
-        Err(_) => SHORT_SEED,
-    };
+    let seed = seed_or(SHORT_SEED);
     let chosen = std::env::var("SAMPAN_TEST_EVENTS");
     let mut faults = Faults {
         keeps_going: chosen.is_ok(),
@@ -133,7 +129,7 @@ fn the_apps_and_their_data_survive_what_happens_in_a_house() {
     }
 
     let mut inbox = messages::Inbox::default();
-    for (number, event) in (1..).zip(events.into_iter().flatten()) {
+    for (number, event) in (1..).zip(in_time(events.into_iter().flatten())) {
         let step = format!("event {number}, {}", event.name);
         let began = house.clock.now();
         println!("{:.0?}, {began:.0}: {step}", started.elapsed());

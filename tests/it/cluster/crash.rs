@@ -13,9 +13,9 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::support::long;
 use crate::support::process::ControlPlane;
 use crate::support::rest::{CONFIG_MAPS, EVENTS, LEASES, NAMESPACES, Rest, SECRETS, revision};
+use crate::support::{in_time, long, seed_or};
 use load::{Load, content};
 use promises::{Faults, Promises};
 use watcher::{Seen, Watcher};
@@ -166,8 +166,8 @@ fn nothing_acknowledged_is_lost_by_kill_9() {
     runtime.block_on(storm(if long() { 200 } else { 12 }));
 }
 
-async fn storm(kills: u64) {
-    let seed: u64 = rand::random();
+async fn storm(max_kills: u64) {
+    let seed = seed_or(1);
     let mut random = SmallRng::seed_from_u64(seed);
     let mut plane = ControlPlane::start(&[]);
     let rest = Rest::admin(&plane, NAMESPACE);
@@ -175,7 +175,9 @@ async fn storm(kills: u64) {
     let storm = Storm::begin(&rest, seed);
     let mut faults = Faults::new();
     let mut slowest = Duration::ZERO;
-    for kill in 1..=kills {
+    let mut kills = 0;
+    for kill in in_time(1..=max_kills) {
+        kills = kill;
         storm.life.send_replace(kill);
         tokio::time::sleep(Duration::from_millis(random.random_range(50..1_000))).await;
         plane.sampan.kill();

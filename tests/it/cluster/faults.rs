@@ -16,7 +16,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use sampan_store::{Class, Error, SqliteOptions, SqliteStore, Store};
 
-use crate::support::{Scratch, long};
+use crate::support::{Scratch, long, seed_or};
 use disk::{Disk, Platter, Unsynced};
 use history::{Loaded, Note, Promise, State, Writing};
 use vfs::Op;
@@ -242,7 +242,7 @@ fn cut_honestly(
 #[test]
 fn power_cuts_lose_nothing_acknowledged() {
     let scratch = Scratch::new("cuts");
-    let seed: u64 = rand::random();
+    let seed = seed_or(1);
     let (writes, cuts) = if long() {
         (12_000, 6_000)
     } else {
@@ -318,7 +318,7 @@ impl Outcomes {
 #[test]
 fn a_lying_disk_or_rotten_bytes_are_never_served() {
     let scratch = Scratch::new("lies");
-    let seed: u64 = rand::random();
+    let seed = seed_or(1);
     let (writes, cuts) = if long() {
         (12_000, 6_000)
     } else {

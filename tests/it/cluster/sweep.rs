@@ -23,7 +23,7 @@ use self::machine::{Workspace, digest};
 use self::rows::Fault;
 use self::scenes::{Action, Images, SCENES, Scene};
 use self::stage::Stage;
-use crate::support::long;
+use crate::support::{in_time, long, seed_or};
 
 /// Rows mostly wait, so this many run at once.
 const WORKERS: usize = 8;
@@ -82,7 +82,10 @@ impl Selection {
 }
 
 /// Maps the items on [`WORKERS`] threads. The results are in no order.
-fn in_parallel<I: Send, T: Send>(items: Vec<I>, work: impl Fn(I) -> T + Sync) -> Vec<T> {
+fn in_parallel<I: Send, T: Send>(
+    items: impl IntoIterator<Item = I, IntoIter: Send>,
+    work: impl Fn(I) -> T + Sync,
+) -> Vec<T> {
     let queue = Mutex::new(items.into_iter());
     let next = || queue.lock().unwrap().next();
     std::thread::scope(|scope| {
@@ -141,7 +144,7 @@ fn a_file_that_fails_is_named_or_changes_nothing() {
     let started = Instant::now();
     let executable = std::env::var("SAMPAN_TEST_EXECUTABLE");
     let executable = executable.unwrap_or_else(|_| env!("CARGO_BIN_EXE_sampan").to_owned());
-    let seed = std::env::var("SAMPAN_TEST_SEED").map_or(DEFAULT_SEED, |seed| seed.parse().unwrap());
+    let seed = seed_or(DEFAULT_SEED);
     let selection = Selection::from_environment();
 
     let workspace = Workspace::new(Path::new(&executable));
@@ -169,7 +172,11 @@ fn a_file_that_fails_is_named_or_changes_nothing() {
         assert!(is_learned, "no run has shown the row {name}");
     }
 
-    let verdicts = in_parallel(chosen, |row| (play(&row), row.name));
+    if long() {
+        // A slice has no time for all rows, so each seed begins with others.
+        chosen.sort_by_key(|row| digest((seed, &row.name)));
+    }
+    let verdicts = in_parallel(in_time(chosen), |row| (play(&row), row.name));
     let mut counts = BTreeMap::<Verdict, usize>::new();
     for (verdict, _) in &verdicts {
         *counts.entry(*verdict).or_default() += 1;

@@ -1,11 +1,11 @@
 //! kill -9 of whole processes at random moments: containers and Services do not notice.
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, IMAGE};
 use crate::support::load::{Load, Tally, namespace_of_process};
-use crate::support::{attempt, eventually, long};
+use crate::support::{attempt, eventually, long, repeat_limit, seed_or};
 
 const REPLICAS: usize = 4;
 const RATE: u32 = 50;
@@ -39,14 +39,7 @@ fn deployment(name: &str, replicas: usize) -> String {
 
 #[test]
 fn kill_9_at_random_moments_disturbs_nothing_that_runs() {
-    let seed = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap()
-        .as_nanos();
-    let seed = std::env::var("SAMPAN_TEST_SEED")
-        .map_or(u64::try_from(seed % 1_000_000).unwrap() + 1, |text| {
-            text.parse().unwrap()
-        });
+    let seed = seed_or(271_828);
     println!("churn: SAMPAN_TEST_SEED={seed}");
     let mut cluster = Cluster::start("churn");
     let mark = format!("3000000.{}", std::process::id());
@@ -75,7 +68,10 @@ fn kill_9_at_random_moments_disturbs_nothing_that_runs() {
     let wanted_kills = if long() { 200 } else { 6 };
     let mut dice = Dice(seed);
     let (mut kills, mut rounds, mut scaled) = ([0, 0], 0, 0);
-    while kills[0] + kills[1] < wanted_kills || kills.contains(&0) {
+    let started = Instant::now();
+    while (kills[0] + kills[1] < wanted_kills && started.elapsed() < repeat_limit())
+        || kills.contains(&0)
+    {
         rounds += 1;
         kill_some(&mut cluster, &mut dice, &mut kills);
         // Something is always going on: while the API is away the change is refused, which is fine.

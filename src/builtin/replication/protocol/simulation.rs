@@ -352,6 +352,8 @@ fn single_death(seed: u64, removed: Option<Removed>) -> Result<(), String> {
 
 #[test]
 fn no_acknowledged_write_is_lost_and_volumes_heal() {
+    let first: u64 =
+        std::env::var("SAMPAN_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
     for (scenario, seeds) in [
         (safety_and_healing as Scenario, seeds()),
         (planned_move, 300),
@@ -365,7 +367,7 @@ fn no_acknowledged_write_is_lost_and_volumes_heal() {
         (server_put_back, 4),
         (copy_put_back, 4),
     ] {
-        for seed in 0..seeds {
+        for seed in first..first + seeds {
             if let Err(trace) = scenario(seed, None) {
                 panic!("{trace} (seed {seed})");
             }

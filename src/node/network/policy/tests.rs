@@ -100,7 +100,9 @@ fn random_policies_agree_with_the_oracle() {
             .map(|place| Receiver::open(place, &PORTS))
             .collect();
         let mut counts = [0, 0];
-        for seed in 0..if is_long { 70 } else { 12 } {
+        let first: u64 =
+            std::env::var("SAMPAN_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+        for seed in first..first + if is_long { 70 } else { 12 } {
             let mut random = StdRng::seed_from_u64(seed);
             let mut policies = BTreeMap::<&str, Vec<Value>>::new();
             for namespace in ["x", "y", "z"] {

@@ -17,7 +17,7 @@ use super::servers::Servers;
 use super::swappers::{KEYS, Swappers};
 use crate::support::etcd::Etcd;
 use crate::support::rest::{CONFIG_MAPS, Rest, revision};
-use crate::support::{eventually, long, run};
+use crate::support::{eventually, in_time, long, run};
 
 const PACE: Duration = Duration::from_millis(25);
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -339,7 +339,7 @@ fn faults_lose_no_write_and_show_nothing_stale() {
         .flat_map(|fault| [(fault, true), (fault, false)]);
     let violations = run_with(
         &mut servers,
-        faults.cycle().take(if long() { 200 } else { 10 }),
+        in_time(faults.cycle().take(if long() { 200 } else { 10 })),
         None,
     );
     assert_eq!(violations, Default::default());
@@ -390,6 +390,6 @@ fn faults_on_etcd_lose_no_write_and_show_nothing_stale() {
     let faults = faults
         .into_iter()
         .flat_map(|fault| [(fault, true), (fault, false)]);
-    let faults = faults.cycle().take(if long() { 30 } else { 10 });
+    let faults = in_time(faults.cycle().take(if long() { 30 } else { 10 }));
     assert_eq!(run_with(&mut servers, faults, None), Default::default());
 }

@@ -1,5 +1,5 @@
 //! The Raft store under seeded power cuts, partitions, lost messages, and disks that fail, hang, flip bits and go back
-//! in time. `SAMPAN_TEST_SEED` runs one seed.
+//! in time. `SAMPAN_TEST_SEED` runs one seed, or is the first of the long form.
 
 mod disks;
 mod world;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::history::{Outcome, State, Violations};
 use crate::cluster::faults::disk::Unsynced;
-use crate::support::long;
+use crate::support::{in_time, long, seed_or};
 use world::{HUNG, RECORDED, World};
 
 const FAST_DISK: Duration = Duration::from_millis(1);
@@ -262,12 +262,16 @@ fn two_members_come_back_with_other_addresses() {
 
 #[test]
 fn seeded_faults_lose_no_write_and_show_nothing_stale() {
-    let seeds = match std::env::var("SAMPAN_TEST_SEED") {
-        Ok(seed) => seed.parse().map(|seed| seed..seed + 1).unwrap(),
-        Err(_) => 0..if long() { 2_000 } else { 6 },
+    let count = match std::env::var_os("SAMPAN_TEST_SEED") {
+        _ if long() => 2_000,
+        Some(_) => 1,
+        None => 6,
     };
+    let first = seed_or(0);
+    let mut seeds = first..first;
     let (mut totals, mut snapshots, mut replaced) = ([0; 3], 0, 0);
-    for seed in seeds.clone() {
+    for seed in in_time(first..first + count) {
+        seeds.end = seed + 1;
         let world = World::new(seed);
         let run = async {
             world.form(FAST_DISK).await;

@@ -9,7 +9,9 @@ const ENVIRONMENT: [(&str, &str); 2] = [("SET", SET), ("EMPTY", "")];
 
 fn seeds() -> impl Iterator<Item = StdRng> {
     let is_long = std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1");
-    (0..if is_long { 20_000 } else { 200 }).map(StdRng::seed_from_u64)
+    let first: u64 =
+        std::env::var("SAMPAN_TEST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+    (first..first + if is_long { 20_000 } else { 200 }).map(StdRng::seed_from_u64)
 }
 
 /// A template, and what it expands to.

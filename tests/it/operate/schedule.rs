@@ -13,7 +13,7 @@ case $* in
 --list*) printf '%s: test\n' passes fails exits_early shared::scenario::a shared::scenario::b ;;
 *fails) echo "thread 'fails' panicked at here" && exit 101 ;;
 *exits_early) ;;
-*) echo "test result: ok. 1 passed; 0 failed; 0 ignored" ;;
+*) echo "$*" && echo "test result: ok. 1 passed; 0 failed; 0 ignored" ;;
 esac
 "#;
 
@@ -33,9 +33,15 @@ fn schedule(directory: &Path, table: &str, command: &str, arguments: &[&str]) ->
     std::fs::write(directory.join("build"), build.to_string()).unwrap();
     std::fs::write(directory.join("table"), table).unwrap();
 
-    let runner = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tools/schedule");
-    let mut runner = Command::new(runner);
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tools/schedule");
+    // On one core, the order of the tests is certain.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let cores = status.split("Cpus_allowed_list:\t").nth(1).unwrap();
+    let core = cores.split(['-', ',', '\n']).next().unwrap();
+    let mut runner = Command::new("taskset");
+    runner.args(["--cpu-list", core, script]);
     runner.args([command, "table", "."]).args(arguments);
+    runner.env_remove("SAMPAN_TEST_LONG");
     output(runner.current_dir(directory))
 }
 
@@ -56,7 +62,7 @@ fn failures_stale_rows_and_an_exceeded_budget_fail_the_run() {
     let table = "cpu-budget 10\ncore timed 1 4 passes\nall cpu 1 6 fails\n";
 
     let core = Scratch::new("core");
-    let ended = schedule(core.path(), table, "run", &["core", "build"]);
+    let ended = schedule(core.path(), table, "run", &["build", "core"]);
     assert!(ended.status.success(), "{ended:?}");
     assert_eq!(outcomes(core.path()), ["ok passes"]);
 
@@ -65,7 +71,7 @@ fn failures_stale_rows_and_an_exceeded_budget_fail_the_run() {
         let ended = schedule(all.path(), table, command, arguments);
         ended.status.success()
     };
-    assert!(!succeeds(table, "run", &["all", "build"]));
+    assert!(!succeeds(table, "run", &["build", "all"]));
     assert_eq!(
         outcomes(all.path()),
         [
@@ -81,8 +87,49 @@ fn failures_stale_rows_and_an_exceeded_budget_fail_the_run() {
     assert!(succeeds(&table, "report", &[]));
     let recorded = std::fs::read_to_string(all.path().join("schedule.txt")).unwrap();
     assert!(recorded.contains("  shared::scenario::\n"), "{recorded}");
-    let over_budget = table.replace("budget 10", "budget 9");
-    assert!(!succeeds(&over_budget, "report", &[]));
+
+    // The budget holds for what was measured: a slow machine passes, and a test that has grown does not.
+    let budgeted = "cpu-budget 33\nall cpu 9 10 a\nall cpu 9 10 b\nall cpu 9 10 c\n";
+    for ([a, b, c], passes) in [
+        ([10, 10, 12], true),
+        ([30, 30, 36], true),
+        ([10, 10, 14], false),
+    ] {
+        let times = format!("ok 9 s {a} s CPU a\nok 9 s {b} s CPU b\nok 9 s {c} s CPU c\n");
+        std::fs::write(all.path().join("times"), &times).unwrap();
+        assert_eq!(succeeds(budgeted, "report", &[]), passes, "{times}");
+    }
+
     let stale = format!("{table}all waits 1 1 renamed\n");
-    assert!(!succeeds(&stale, "run", &["core", "build"]));
+    assert!(!succeeds(&stale, "run", &["build", "core"]));
+}
+
+#[test]
+fn names_phases_and_a_first_failure_narrow_the_run() {
+    let run = |words: &str| {
+        let directory = Scratch::new("names");
+        std::fs::write(directory.path().join("times"), "").unwrap();
+        let table = "all timed 9 9 fails\nall cpu 1 1 passes\n";
+        let arguments = Vec::from_iter(["build"].into_iter().chain(words.split(' ')));
+        let ended = schedule(directory.path(), table, "run", &arguments);
+        (ended.status.success(), directory)
+    };
+    let read =
+        |directory: &Scratch, name| std::fs::read_to_string(directory.path().join(name)).unwrap();
+
+    for (words, succeeds, expected) in [
+        ("shared", true, "ok shared::scenario::"),
+        ("--phase=early all", true, "ok passes"),
+        ("fails passes", false, "FAILED fails, ok passes"),
+        ("--fail-fast fails passes", false, "FAILED fails"),
+        ("passes typo", false, ""),
+    ] {
+        let (has_succeeded, directory) = run(words);
+        assert_eq!(has_succeeded, succeeds, "{words}");
+        assert_eq!(outcomes(directory.path()).join(", "), expected, "{words}");
+    }
+
+    assert_eq!(read(&run("all").1, "failed"), "exits_early\nfails\n");
+    let log = read(&run("scenario::b").1, "shared::scenario::.log");
+    assert!(log.contains("--exact shared::scenario::b\n"), "{log}");
 }

@@ -182,18 +182,17 @@ impl Session {
     ) -> Result<UpdateMarker> {
         self.withdraw_interrupted_update().await?;
         let single = present.filter(|present| has_one_pod(present));
+        let mut stopping = Vec::new();
         if let Some(present) = single {
+            stopping = self.stop_pods(present, None).await?;
             self.note(&format!("{}: stopping", present.name()));
             self.scale(present, 0).await?;
         }
         let protected = async {
             if let Some(present) = single {
-                for pod in self
-                    .stop_pods(present, None)
-                    .await?
-                    .iter()
-                    .filter(|pod| !super::api::has_finished(pod))
-                {
+                // Its controller may have made another since the first list.
+                stopping.extend(self.stop_pods(present, None).await?);
+                for pod in stopping.iter().filter(|pod| !super::api::has_finished(pod)) {
                     self.wait_until_gone(pod, None).await?;
                 }
             }

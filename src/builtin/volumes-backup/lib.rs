@@ -6,6 +6,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+pub mod app;
 mod capture;
 pub mod controller;
 pub mod coverage;

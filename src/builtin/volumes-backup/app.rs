@@ -1,0 +1,106 @@
+//! Which app an object belongs to. Pure: an app is derived from labels and annotations, and stored nowhere.
+
+use std::fmt;
+
+use sampan_api::json::Json as _;
+use serde_json::Value;
+
+use crate::update::workload::{self, PROJECT_LABEL};
+
+const RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
+const INSTANCE_LABEL: &str = "app.kubernetes.io/instance";
+
+/// The workloads that an owner thinks of as one program.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct App {
+    pub namespace: String,
+    pub kind: AppKind,
+    /// For a single workload, `KIND/NAME`.
+    pub name: String,
+}
+
+/// What ties an app's workloads together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AppKind {
+    ComposeProject,
+    /// A Helm release or an instance label. They are one kind, because a release's hooks have only the label.
+    Instance,
+    Workload,
+}
+
+impl App {
+    /// The app of a workload or a claim. For a Pod, pass its workload if that exists: Helm annotates only what it creates.
+    pub fn of(object: &Value) -> Self {
+        let label = |key: &str| {
+            object["metadata"]["labels"][key]
+                .as_str()
+                .filter(|value| !value.is_empty())
+        };
+        let (kind, name) = if let Some(project) = label(PROJECT_LABEL) {
+            (AppKind::ComposeProject, project.to_owned())
+        } else if let Some(instance) = object
+            .annotation(RELEASE_ANNOTATION)
+            .or(label(INSTANCE_LABEL))
+        {
+            (AppKind::Instance, instance.to_owned())
+        } else {
+            (AppKind::Workload, workload::of(object))
+        };
+        Self {
+            namespace: object.namespace().to_owned(),
+            kind,
+            name,
+        }
+    }
+}
+
+impl fmt::Display for App {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            namespace,
+            kind,
+            name,
+        } = self;
+        match kind {
+            AppKind::ComposeProject => write!(out, "project {name}"),
+            AppKind::Instance => {
+                write!(out, "app {} in namespace {namespace}", name.escape_debug())
+            }
+            AppKind::Workload => write!(out, "{name} in namespace {namespace}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_project_comes_before_a_release_a_label_and_the_workload() {
+        let release = || json!({RELEASE_ANNOTATION: "photos"});
+        for (labels, annotations, expected) in [
+            (json!({PROJECT_LABEL: "notes"}), release(), "project notes"),
+            (
+                json!({INSTANCE_LABEL: "other"}),
+                release(),
+                "app photos in namespace home",
+            ),
+            (
+                json!({INSTANCE_LABEL: "photos"}),
+                json!({}),
+                "app photos in namespace home",
+            ),
+            (
+                json!({INSTANCE_LABEL: ""}),
+                json!({}),
+                "Deployment/web in namespace home",
+            ),
+        ] {
+            let metadata = json!({"namespace": "home", "name": "web", "labels": labels, "annotations": annotations});
+            let app = App::of(&json!({"kind": "Deployment", "metadata": metadata}));
+            assert_eq!(app.to_string(), expected);
+        }
+    }
+}

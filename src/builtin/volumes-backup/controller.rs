@@ -140,6 +140,11 @@ impl Reconcile for Controller {
                 .iter()
                 .flat_map(|node| behind::left_on(node)),
         );
+        let repositories = config
+            .offsite()
+            .into_iter()
+            .chain([policy.repository.as_str()]);
+        let directories = Vec::from_iter(repositories.filter(|address| address.starts_with('/')));
         let mut marked = Ok(());
         let mut uploads = Uploads::Finished;
         let (mut volumes, mut frequencies) = (Vec::new(), HashMap::new());
@@ -169,7 +174,8 @@ impl Reconcile for Controller {
                     .raise(&*claim, "VolumeBehindCopy", message);
             }
             let pause = crate::update::wanted_pause(&policy, &claim);
-            marked = marked.and(crate::set_update_pause(&api.client, &volume, pause).await);
+            marked = marked
+                .and(crate::publish_settings(&api.client, &volume, pause, &directories).await);
             frequencies.insert(volume.name.clone(), frequency);
             volumes.push(volume);
         }

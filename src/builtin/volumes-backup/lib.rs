@@ -17,6 +17,7 @@ pub mod metrics;
 pub mod node;
 pub mod operator;
 mod outage;
+pub mod overlap;
 mod plan;
 pub mod repository;
 pub mod schedule;
@@ -168,21 +169,30 @@ pub(crate) async fn forget_statuses(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// Turns a volume's snapshots before updates on, with this max pause, or off.
-async fn set_update_pause(
+/// Gives a volume's node the settings that it cannot read itself: the max pause, which turns snapshots before updates on, and
+/// the directories that are repositories.
+async fn publish_settings(
     client: &Client,
     volume: &Volume,
     pause: Option<String>,
+    repositories: &[&str],
 ) -> Result<(), Error> {
-    if annotation(&volume.object.metadata, update::PAUSE_ANNOTATION) == pause.as_deref() {
+    let repositories =
+        (volume.is_static && !repositories.is_empty()).then(|| repositories.join("\n"));
+    let wanted = [
+        (update::PAUSE_ANNOTATION, pause),
+        (
+            static_volume::excludes::REPOSITORIES_ANNOTATION,
+            repositories,
+        ),
+    ];
+    if wanted
+        .iter()
+        .all(|(key, value)| annotation(&volume.object.metadata, key) == value.as_deref())
+    {
         return Ok(());
     }
-    annotate(
-        client,
-        &volume.name,
-        json!({update::PAUSE_ANNOTATION: pause}),
-    )
-    .await
+    annotate(client, &volume.name, Value::from_iter(wanted)).await
 }
 
 /// Notes how a backup went. A node speaks only for its own volumes.

@@ -1,6 +1,6 @@
 //! What all tasks need to know of a volume: where its directory is, and whether a Pod uses it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Pod;
@@ -11,6 +11,7 @@ use super::TaskRun;
 use crate::fetch::Directory;
 use crate::freezer::PodCgroup;
 use crate::local_storage::{self, directory};
+use crate::overlap::{self, Overlap};
 use crate::repository::{Repository, blocking};
 use crate::static_volume::excludes::Excludes;
 use crate::task::Destination;
@@ -52,17 +53,52 @@ impl TaskRun<'_> {
         .await
     }
 
+    /// What a restore of a static volume leaves as it is.
+    pub(super) async fn spared(
+        &self,
+        volume: &Volume,
+        prepare: fn(&Volume) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Excludes> {
+        let mut excludes = self.excludes(volume, prepare).await?;
+        let path = volume.path.clone();
+        let settings = self.worker.settings.clone();
+        blocking(move || {
+            excludes.spare_provisioned(&path, &settings)?;
+            Ok(excludes)
+        })
+        .await
+    }
+
+    /// Fails if the backups lie in a directory that is exchanged as a whole.
+    async fn check_holds_no_backups(&self, directory: &Path) -> anyhow::Result<()> {
+        // A restore from the trash needs no repository.
+        let repository = Repository::load(&self.client).await.ok();
+        let mut own = vec![self.worker.settings.backup_dir()];
+        own.extend(repository.and_then(|repository| Some(repository.directory()?.to_owned())));
+
+        let directory = directory.to_owned();
+        for (path, overlap) in blocking(move || Ok(overlap::find(&directory, &own)?)).await? {
+            anyhow::ensure!(
+                overlap == Overlap::Above,
+                "the backups in {} lie inside the volume; restore with --to-claim",
+                path.display()
+            );
+        }
+        Ok(())
+    }
+
     pub(super) async fn directory(&self, destination: &Destination) -> anyhow::Result<Directory> {
         let (name, path) = (destination.volume.clone(), self.path_of(destination).await?);
         let Some(volume) = Volume::get(&self.client, &name)
             .await?
             .filter(|volume| volume.is_static && volume.node == self.worker.name)
         else {
+            self.check_holds_no_backups(&path).await?;
             return blocking(move || Ok(Directory::new(&name, &path))).await;
         };
         self.check_is_unused(destination).await?;
         let excludes = self
-            .excludes(&volume, |volume| {
+            .spared(&volume, |volume| {
                 sampan_util::fstab::check_volume(&volume.path)?;
                 Ok(std::fs::create_dir_all(&volume.path)?)
             })

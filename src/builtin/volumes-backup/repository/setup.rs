@@ -135,7 +135,7 @@ pub async fn deactivate(client: &Client) -> anyhow::Result<()> {
         )?;
     }
     for volume in crate::Volume::list(client).await? {
-        crate::set_update_pause(client, &volume, None).await?;
+        crate::publish_settings(client, &volume, None, &[]).await?;
     }
     Ok(crate::forget_statuses(client).await?)
 }

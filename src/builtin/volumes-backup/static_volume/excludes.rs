@@ -9,13 +9,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use sampan_client::nodes::annotation;
-use sampan_config::Settings;
+use sampan_config::{Settings, VOLUME_ROOTS_FILE};
+use sampan_replication::host::REPLICAS;
 use sampan_util::disk;
 
+use crate::overlap::{self, Overlap};
 use crate::stage::entry::{Entry, check_depth};
-use crate::{Volume, WORK_DIRECTORY};
+use crate::{REPLACED, Volume, WORK_DIRECTORY};
 
 const ANNOTATION: &str = "sampan.io/backup-exclude";
+/// On each static PersistentVolume: the repositories that are directories, one on each line. A kubelet cannot read their Secrets.
+pub(crate) const REPOSITORIES_ANNOTATION: &str = "sampan.io/backup-repositories";
 /// After a migration, k3s's directories hold the same keys.
 const PRIVATE: [&str; 5] = [
     "/etc/sampan",
@@ -32,6 +36,13 @@ const PRIVATE_DATA: [&str; 6] = [
     "server/db",
     "server/tls",
     "server/cred",
+];
+/// What Sampan keeps in a directory for `local-path` volumes.
+const PROVISIONED: [&str; 4] = [
+    "pvc-*",
+    sampan_config::VOLUME_TRASH_DIRECTORY,
+    REPLACED,
+    REPLICAS,
 ];
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,6 +87,8 @@ impl Excludes {
                 .cloned()
                 .chain(repository.map(Path::to_owned)),
         );
+        let repositories = annotation(&volume.object.metadata, REPOSITORIES_ANNOTATION);
+        private.extend(repositories.unwrap_or_default().lines().map(PathBuf::from));
         let inode_of = |path: &Path| path.metadata().ok().as_ref().map(inode);
         let private = BTreeSet::from_iter(private.iter().filter_map(|path| inode_of(path)));
 
@@ -100,6 +113,28 @@ impl Excludes {
         );
         excludes.add_private(&Entry::open(&root)?, Path::new(""), &private)?;
         Ok(excludes)
+    }
+
+    /// Adds the `local-path` volumes inside `directory`, with their trash and replaced data. A snapshot may hold them, but only a
+    /// restore of their own claims replaces them.
+    pub(crate) fn spare_provisioned(
+        &mut self,
+        directory: &Path,
+        settings: &Settings,
+    ) -> io::Result<()> {
+        let recorded = disk::read_text(&settings.agent_dir().join(VOLUME_ROOTS_FILE))?;
+        let mut roots = Vec::from_iter(recorded.unwrap_or_default().lines().map(PathBuf::from));
+        roots.push(settings.storage_dir());
+        roots.extend(settings.local_storage_path.clone());
+
+        for overlap in overlap::find(directory, &roots)?.into_values() {
+            if let Overlap::Inside(root) = overlap {
+                let patterns =
+                    PROVISIONED.map(|name| root.join(name).to_string_lossy().into_owned());
+                self.paths.extend(patterns);
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn of_owner(volume: &Volume) -> Result<Self, InvalidPattern> {

@@ -15,6 +15,7 @@ use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
 use sampan_config::Settings;
 use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_IN_USE, RECOVER_LATEST as LATEST};
+use sampan_kubelet::volumes::path_hold;
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
 use sampan_util::clock::STEPS;
@@ -225,6 +226,18 @@ impl Controller {
             return Ok(());
         };
         for node in client.list::<Node>(None, &ListParams::default()).await? {
+            for key in node
+                .metadata
+                .annotations
+                .iter()
+                .flatten()
+                .map(|(key, _)| key)
+            {
+                if key.starts_with(path_hold::ANNOTATION_PREFIX) {
+                    let name = node.metadata.name.as_deref().unwrap_or_default();
+                    task::patch(client, name, json!({key: null})).await?;
+                }
+            }
             for (id, _) in task::tasks(&node) {
                 task::remove(
                     client,

@@ -199,6 +199,7 @@ impl TaskRun<'_> {
                 may_be_empty,
                 nested,
             } => self.recover(&volume, at, may_be_empty, nested).await,
+            Action::FindOverlaps { volume, paths } => self.find_overlaps(&volume, paths).await,
             Action::ListUpdates { volume } => self.list_updates(&volume).await,
             Action::SnapshotUpdate { volumes, update } => {
                 self.snapshot_update(&volumes, &update).await

@@ -17,6 +17,7 @@ mod trash;
 pub mod trial;
 mod unclaimed;
 mod undo;
+mod users;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -81,6 +82,10 @@ pub struct RestoredVolume {
 #[derive(Debug, thiserror::Error)]
 #[error("node {0} is not ready")]
 struct NotReady(String);
+
+#[derive(Debug, thiserror::Error)]
+#[error("node {0} runs an older version of Sampan, which cannot do this")]
+struct OlderNode(String);
 
 pub struct Operator {
     client: Client,
@@ -318,7 +323,7 @@ impl Operator {
         pinged?;
         anyhow::ensure!(
             task::report(&self.ready_node(node).await?, id).is_some(),
-            "node {node} runs an older version of Sampan, which cannot do this"
+            OlderNode(node.to_owned())
         );
         Ok(())
     }

@@ -15,6 +15,7 @@ pub(crate) mod selection;
 pub(crate) mod source;
 #[cfg(test)]
 mod tests;
+pub(crate) mod users;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PlanError {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::local_storage::trash::TrashedVolume;
+use crate::overlap::Overlap;
 use crate::repository::config::NewerSnapshot;
 use crate::repository::control::Progress;
 use crate::repository::snapshot::Snapshot;
@@ -143,6 +144,11 @@ pub enum Action {
         volume: String,
         destination: Destination,
     },
+    /// Reports which of these paths share files with what a restore of the volume would exchange.
+    FindOverlaps {
+        volume: String,
+        paths: Vec<PathBuf>,
+    },
     /// Reports a volume's images and updates.
     ListUpdates {
         volume: String,
@@ -180,6 +186,7 @@ impl Action {
             }
             Self::ListTrash { .. } | Self::DeleteTrashed { .. } => "updating the trash",
             Self::Copy { .. } | Self::Import { .. } => "copying the data",
+            Self::FindOverlaps { .. } => "looking for other users of the volume",
             Self::ListUpdates { .. } => "listing the updates",
             Self::SnapshotUpdate { .. } => "taking a snapshot",
             Self::FetchUpdate { .. } => "fetching the snapshot",
@@ -207,6 +214,7 @@ impl Action {
             | Self::Compare { .. }
             | Self::ListEnded { .. }
             | Self::ListTrash { .. }
+            | Self::FindOverlaps { .. }
             | Self::ListUpdates { .. }
             | Self::DeleteTrashed { .. } => &[],
             Self::Backup { volumes, .. } | Self::SnapshotUpdate { volumes, .. } => volumes,
@@ -261,6 +269,9 @@ pub struct Outcome {
     /// The response to [`Action::ListUpdates`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub history: Option<ImageHistory>,
+    /// The response to [`Action::FindOverlaps`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub overlaps: BTreeMap<PathBuf, Overlap>,
     /// Why [`Action::SnapshotUpdate`] has left out some volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<String>,

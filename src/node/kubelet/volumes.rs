@@ -16,6 +16,7 @@ pub(crate) mod deadline;
 pub mod helper;
 pub mod mount;
 pub mod owner;
+pub mod path_hold;
 pub mod payload;
 pub mod resolve;
 pub mod subpath;
@@ -158,9 +159,12 @@ pub async fn mount_external(
     }
 }
 
-/// Fails for a path of the host that hangs, so that the Pod's other volumes are still updated.
+/// Fails for a path of the host that is held or hangs, so that the Pod's other volumes are still updated.
 async fn responsive(work: VolumeSetup) -> Result<VolumeSetup, String> {
     if let VolumeSetup::HostPath { path, .. } | VolumeSetup::Existing { path, .. } = &work {
+        if let Some(refusal) = path_hold::refusal(path) {
+            return Err(refusal);
+        }
         deadline::probe(path)
             .await
             .map_err(|error| error.to_string())?;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Error, Reconcile, Reconciler};
+use sampan_kubelet::volumes::path_hold;
 use serde_json::{Map, Value, json};
 
 use super::Worker;
@@ -29,6 +30,8 @@ impl Reconcile for Queue {
         let Some(node) = self.node.get().await else {
             return Ok(());
         };
+        // Before any task is answered, so that a command knows its hold to be in force.
+        path_hold::enforce(&node);
         let tasks = task::tasks(&node);
         self.reports
             .retain(|id, _| tasks.iter().any(|(other, _)| other == id));

@@ -5,12 +5,43 @@ use std::path::PathBuf;
 use sampan_volumes::position::DirectoryPosition;
 
 use super::TaskRun;
+use crate::Volume;
 use crate::fetch::Directory;
+use crate::overlap::{self, Overlap};
 use crate::repository::blocking;
 use crate::repository::snapshot::Snapshot;
 use crate::task::{Destination, Extent, Outcome};
 
 impl TaskRun<'_> {
+    pub(super) async fn find_overlaps(
+        &self,
+        name: &str,
+        paths: Vec<PathBuf>,
+    ) -> anyhow::Result<Outcome> {
+        let Some(volume) = Volume::get(&self.client, name)
+            .await?
+            .filter(|_| !paths.is_empty())
+        else {
+            return Ok(Outcome::default());
+        };
+        let directory = volume.path.clone();
+        let mut overlaps = blocking(move || Ok(overlap::find(&directory, &paths)?)).await?;
+
+        // If the directory cannot be read, all overlaps count.
+        if volume.is_static
+            && overlaps.values().any(|overlap| *overlap != Overlap::Above)
+            && let Ok(spared) = self.spared(&volume, |_| Ok(())).await
+        {
+            overlaps.retain(
+                |_, overlap| !matches!(overlap, Overlap::Inside(part) if spared.covers(part)),
+            );
+        }
+        Ok(Outcome {
+            overlaps,
+            ..Outcome::default()
+        })
+    }
+
     pub(super) async fn fetch(
         &self,
         destination: Destination,

@@ -3,6 +3,8 @@
 //! No workload is scaled: kubelets do not mount a held volume, so the Pods that replace the deleted ones wait. A ConfigMap records
 //! what would be lost with the command: Pods without a controller, and PersistentVolumes between their deletion and creation.
 
+mod others;
+
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -25,6 +27,8 @@ const KEY: &str = "hold.json";
 const FORMAT: u32 = 1;
 /// The format of a hold with an undo. A command that knows no undo would release it with the wrong images, and has to refuse it.
 const UNDO_FORMAT: u32 = 2;
+/// The format of a hold that has stopped other apps, which an older command would never start again.
+const OTHERS_FORMAT: u32 = 3;
 const START_TIMEOUT: Duration = Duration::from_mins(3);
 /// A Pod that is pinned to another node comes back there every time.
 const MAX_MISPLACED: usize = 3;
@@ -46,11 +50,15 @@ struct Record {
     /// The undo has only the release left. Pods may have written since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_undone: bool,
+    #[serde(skip_serializing_if = "others::HeldUsers::is_empty")]
+    others: others::HeldUsers,
 }
 
 impl Record {
     fn needed_format(&self) -> u32 {
-        if self.undo.is_some() {
+        if !self.others.is_empty() {
+            OTHERS_FORMAT
+        } else if self.undo.is_some() {
             UNDO_FORMAT
         } else {
             FORMAT
@@ -84,7 +92,8 @@ impl Hold {
 
     /// Adds the plan for the commit to store. Pods without a controller come back with its images.
     pub(super) fn set_undo(&mut self, plan: &UndoPlan) -> serde_json::Result<()> {
-        for bare in &mut self.record.bare_pods {
+        let all = self.record.bare_pods.iter_mut();
+        for bare in all.filter(|bare| pod::namespace(bare) == self.record.namespace) {
             let mut object = json!(bare);
             plan.revert(&mut object);
             *bare = serde_json::from_value(object)?;
@@ -100,6 +109,18 @@ impl Hold {
     /// The release stores this first.
     pub(super) fn set_undone(&mut self) {
         self.record.is_undone = true;
+    }
+
+    /// Records a Pod that no controller would create again.
+    fn remember_if_bare(&mut self, pod: &Pod) {
+        if has_controller(pod) || pod::is_being_deleted(pod) {
+            return;
+        }
+        let key = ObjectKey::of(&pod.metadata);
+        self.record
+            .bare_pods
+            .retain(|other| ObjectKey::of(&other.metadata) != key);
+        self.record.bare_pods.push(template_of(pod));
     }
 
     pub(super) fn exists(&self) -> bool {
@@ -139,7 +160,7 @@ impl Operator {
             };
             if hold.claims().any(|claim| claims.contains(&claim)) {
                 anyhow::ensure!(
-                    [FORMAT, UNDO_FORMAT].contains(&hold.record.format),
+                    [FORMAT, UNDO_FORMAT, OTHERS_FORMAT].contains(&hold.record.format),
                     "a newer version of Sampan has begun a command on this claim; finish it with that version"
                 );
                 self.console.note("continuing an interrupted command");
@@ -236,6 +257,11 @@ impl Operator {
         }
         self.save(hold).await?;
         let reason = format!("`{command}` is under way; if it was interrupted, run it again");
+        let reachable = volumes
+            .iter()
+            .filter_map(|volume| Volume::of(&volume.object));
+        let reachable = Vec::from_iter(reachable.filter(|volume| !dead.contains(&volume.node)));
+        self.stop_other_users(hold, &reachable, &reason).await?;
         for volume in volumes {
             annotate(&self.client, &volume.name, json!({HOLD_ANNOTATION: reason})).await?;
         }
@@ -244,14 +270,8 @@ impl Operator {
         let mut pods = self.pods(&namespace).await?;
         pods.retain(|pod| uses_any(pod, volumes));
         hold.record.had_pods |= !pods.is_empty();
-        for bare in pods
-            .iter()
-            .filter(|pod| !has_controller(pod) && !pod::is_being_deleted(pod))
-        {
-            hold.record
-                .bare_pods
-                .retain(|other| other.metadata.name != bare.metadata.name);
-            hold.record.bare_pods.push(template_of(bare));
+        for pod in &pods {
+            hold.remember_if_bare(pod);
         }
         self.save(hold).await?;
         for pod in &pods {
@@ -399,6 +419,8 @@ impl Operator {
         for name in held.iter().flat_map(|object| &object.metadata.name) {
             annotate(&self.client, name, json!({HOLD_ANNOTATION: null})).await?;
         }
+
+        self.release_other_users(hold).await?;
 
         let volumes = Vec::from_iter(held.iter().filter_map(Volume::of));
         let mut changes = Waiter::of::<Pod>(&self.client, Some(&hold.record.namespace), None);
@@ -549,6 +571,15 @@ mod tests {
             json!(serde_json::from_value::<Record>(stored.clone()).unwrap()),
             stored
         );
+    }
+
+    #[test]
+    fn format_3_is_read() {
+        let stored = json!({"format": 3, "namespace": "home", "claims": ["a"], "hadPods": true, "isCommitted": true,
+            "barePods": [], "replacements": [], "others": {"paths": {"pi": ["/srv/a"]}, "jobs": [["archive", "web"]]}});
+        let record: Record = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(json!(record), stored);
+        assert_eq!(record.needed_format(), 3);
     }
 
     #[test]

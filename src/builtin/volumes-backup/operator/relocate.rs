@@ -99,6 +99,16 @@ impl Operator {
             }
         }
         self.confirm_loss(&moving, to).await?;
+        let (others, is_shared) = self.describe_other_users(&volumes).await?;
+        if !is_shared && !others.is_empty() {
+            self.console.note(others.trim_start());
+        }
+        if is_shared {
+            self.confirm(format!(
+                "These apps stay where they are, and lose access to the data:{others}\nMove it?"
+            ))
+            .await?;
+        }
 
         self.cancel_stale_tasks(to, &volumes).await?;
         self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
@@ -201,6 +211,17 @@ impl Operator {
             path: volume.path.clone(),
         };
         optional(task::submit(&self.client, node, retire, true).await)?;
+        // Other users must not start on the directory before it has gone.
+        let has_users = self
+            .hold
+            .lock()
+            .as_ref()
+            .is_some_and(|hold| hold.has_paths_on(node));
+        if has_users && let Err(error) = self.sync_with(node, volume).await {
+            self.console.note(&format!(
+                "warning: other apps may start on the old copy: {error:#}"
+            ));
+        }
         Ok(format!(
             "{node}:{}",
             volume.path.with_file_name(REPLACED).display()

@@ -40,7 +40,16 @@ impl Operator {
         let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
         let dead = self.dead_nodes(plan).await?;
         self.check_can_hold(&volumes).await?;
-        self.confirm(self.question(plan)).await?;
+        // The download of a killed command would hold up the search for other users.
+        for volume in volumes
+            .iter()
+            .filter(|volume| !dead.contains(&volume.node) && !volume.awaits_recovery())
+        {
+            self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
+                .await?;
+        }
+        let (others, _) = self.describe_other_users(&volumes).await?;
+        self.confirm(self.question(plan, &others)).await?;
 
         let names = Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str()));
         let namespace = &volumes.first().context("no claim")?.claim.namespace;
@@ -94,7 +103,7 @@ impl Operator {
         Ok(dead)
     }
 
-    fn question(&self, plan: &[(Volume, Source)]) -> String {
+    fn question(&self, plan: &[(Volume, Source)], others: &str) -> String {
         let line = |(volume, source): &(Volume, Source)| {
             let moves = node_left_behind(volume)
                 .map(|former| format!("; the claim moves from node {former} to {}", volume.node));
@@ -102,7 +111,7 @@ impl Operator {
         };
         let lines = String::from_iter(plan.iter().map(line));
         format!(
-            "This stops the Pods, moves the present data aside, and restores:{lines}\nContinue?"
+            "This stops the Pods, moves the present data aside, and restores:{lines}{others}\nContinue?"
         )
     }
 

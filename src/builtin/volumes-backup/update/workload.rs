@@ -9,7 +9,7 @@ use super::ContainerImage;
 
 /// On the workloads and Pods of a Compose project.
 pub const PROJECT_LABEL: &str = "compose.sampan.io/project";
-const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+pub(crate) const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 /// Images by `KIND/NAME/CONTAINER`, within one namespace.
 pub type Images = BTreeMap<String, ContainerImage>;
@@ -47,7 +47,7 @@ fn spec_pointer(object: &Value) -> &'static str {
     }
 }
 
-fn pod_spec(object: &Value) -> &Value {
+pub(crate) fn pod_spec(object: &Value) -> &Value {
     object.pointer(spec_pointer(object)).unwrap_or(&Value::Null)
 }
 
@@ -90,16 +90,34 @@ pub fn set_images(object: &mut Value, choose: impl Fn(&str, &str) -> Option<Stri
 }
 
 pub(crate) fn uses_claim(object: &Value, claim: &str) -> bool {
-    let is_made_from = |template: &Value| {
-        let ordinal = claim.strip_prefix(&format!("{}-{}-", template.name(), object.name()));
+    !volumes_with_claim(object, claim).is_empty()
+}
+
+/// The names of the volumes by which a Pod or workload can mount a claim.
+pub(crate) fn volumes_with_claim<'a>(object: &'a Value, claim: &str) -> Vec<&'a str> {
+    let is_made_from = |template: &&str| {
+        let ordinal = claim.strip_prefix(&format!("{template}-{}-", object.name()));
         ordinal.is_some_and(|ordinal| ordinal.parse::<u32>().is_ok())
     };
-    let mut volumes = pod_spec(object).list("volumes").iter();
-    volumes.any(|volume| volume.text("persistentVolumeClaim.claimName") == claim)
-        || object
-            .list("spec.volumeClaimTemplates")
-            .iter()
-            .any(is_made_from)
+    let volumes = pod_spec(object).list("volumes").iter();
+    let named = volumes.filter(|volume| volume.text("persistentVolumeClaim.claimName") == claim);
+    let templates = object
+        .list("spec.volumeClaimTemplates")
+        .iter()
+        .map(Value::name);
+    named
+        .map(|volume| volume.text("name"))
+        .chain(templates.filter(is_made_from))
+        .collect()
+}
+
+/// Whether a Pod or a Job has run to its end.
+pub(crate) fn has_ended(object: &Value) -> bool {
+    object
+        .holds("Complete")
+        .or(object.holds("Failed"))
+        .is_some()
+        || ["Succeeded", "Failed"].contains(&object.text("status.phase"))
 }
 
 /// What to do first about the tool that would apply the update again.

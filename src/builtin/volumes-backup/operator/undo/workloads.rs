@@ -111,14 +111,9 @@ fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
         return is_unobserved.then_some(Step::Wait);
     }
 
-    let has_ended = object
-        .holds("Complete")
-        .or(object.holds("Failed"))
-        .is_some()
-        || ["Succeeded", "Failed"].contains(&object.text("status.phase"));
     match object.text("kind") {
         "Job" if workload::is_of_project(object) => Some(Step::Delete),
-        _ if has_ended => None,
+        _ if workload::has_ended(object) => None,
         "Job" if is_top(object) => {
             (object["spec"]["suspend"] != true).then(|| Step::Patch(json!({"suspend": true})))
         }
@@ -133,8 +128,11 @@ fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
 }
 
 impl Operator {
-    /// A namespace's workloads and Pods.
-    pub(super) async fn workloads(&self, namespace: &str) -> anyhow::Result<Vec<Value>> {
+    /// The workloads and Pods of a namespace, or of all if that is empty.
+    pub(in crate::operator) async fn workloads(
+        &self,
+        namespace: &str,
+    ) -> anyhow::Result<Vec<Value>> {
         let mut objects = Vec::new();
         for kind in KINDS {
             objects.extend(
@@ -190,7 +188,7 @@ impl Operator {
         Ok(())
     }
 
-    async fn list_json(
+    pub(in crate::operator) async fn list_json(
         &self,
         kind: &str,
         namespace: &str,

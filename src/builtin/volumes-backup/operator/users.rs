@@ -1,0 +1,116 @@
+//! Finds all who use a volume's directory, or a path above or below it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use sampan_client::ListParams;
+
+use super::{NotReady, OlderNode, Operator};
+use crate::Volume;
+use crate::overlap::Overlap;
+use crate::plan::users::{ClusterObjects, Mount, VolumeUser};
+use crate::task::Action;
+
+impl Operator {
+    /// Each volume where it is now, with its users. Those of its own claim are among them.
+    pub(super) async fn users_of(
+        &self,
+        volumes: &[Volume],
+    ) -> anyhow::Result<Vec<(Volume, Vec<VolumeUser>)>> {
+        let all = ListParams::default();
+        let objects = ClusterObjects {
+            workloads: self.workloads("").await?,
+            claims: self.list_json("PersistentVolumeClaim", "", &all).await?,
+            volumes: self.list_json("PersistentVolume", "", &all).await?,
+        };
+        let mut provisioned = Volume::list(&self.client).await?;
+        provisioned.retain(|volume| !volume.is_static);
+
+        let mut found = Vec::new();
+        for volume in volumes
+            .iter()
+            .filter_map(|volume| Volume::of(&volume.object))
+        {
+            let has_claim_of =
+                |mount: &Mount, volume: &Volume| mount.claim.as_ref() == Some(&volume.claim);
+            let (own, mut others): (Vec<_>, Vec<_>) = objects
+                .mounts_on(&volume.node)
+                .into_iter()
+                .partition(|mount| has_claim_of(mount, &volume));
+            // Provisioned volumes never overlap each other, so most commands need not ask the node.
+            others.retain(|mount| {
+                volume.is_static || !provisioned.iter().any(|other| has_claim_of(mount, other))
+            });
+
+            let paths = BTreeSet::from_iter(others.iter().map(|mount| mount.path.clone()));
+            let mut overlaps = self.overlaps(&volume, Vec::from_iter(paths)).await?;
+            overlaps.extend(by_name(&volume, own.iter().map(|mount| mount.path.clone())));
+            let users = own.into_iter().chain(others).filter_map(|mount| {
+                let overlap = overlaps.get(&mount.path)?.clone();
+                Some(VolumeUser { mount, overlap })
+            });
+            found.push((volume, users.collect()));
+        }
+        Ok(found)
+    }
+
+    async fn overlaps(
+        &self,
+        volume: &Volume,
+        paths: Vec<PathBuf>,
+    ) -> anyhow::Result<BTreeMap<PathBuf, Overlap>> {
+        if paths.is_empty() || volume.replicated().is_some() {
+            return Ok(by_name(volume, paths));
+        }
+        let action = Action::FindOverlaps {
+            volume: volume.name.clone(),
+            paths: paths.clone(),
+        };
+        match self.run(&volume.node, action).await {
+            Err(error) if error.is::<NotReady>() || error.is::<OlderNode>() => {
+                self.console.note(&format!("note: node {} is down or runs an older version, so an app that uses claim {} through a link goes unnoticed", volume.node, volume.claim.name));
+                Ok(by_name(volume, paths))
+            }
+            outcome => Ok(outcome?.overlaps),
+        }
+    }
+
+    /// The lines that a question about exchanging these volumes has for other apps, each after a line break, and whether
+    /// any of those apps mounts more than a parent.
+    pub(super) async fn describe_other_users(
+        &self,
+        volumes: &[Volume],
+    ) -> anyhow::Result<(String, bool)> {
+        let mut lines = BTreeSet::new();
+        let mut is_shared = false;
+        for (volume, users) in self.users_of(volumes).await? {
+            let others = users
+                .iter()
+                .filter(|user| user.mount.claim.as_ref() != Some(&volume.claim));
+            is_shared |= others.clone().any(VolumeUser::must_stop);
+            lines.extend(others.filter_map(VolumeUser::consequence));
+        }
+        Ok((
+            lines.iter().map(|line| format!("\n{line}")).collect(),
+            is_shared,
+        ))
+    }
+
+    /// Returns once the node has seen its path holds, and has retired its old directories. Fails for a node that knows no such hold.
+    pub(super) async fn sync_with(&self, node: &str, volume: &Volume) -> anyhow::Result<()> {
+        let action = Action::FindOverlaps {
+            volume: volume.name.clone(),
+            paths: Vec::new(),
+        };
+        self.run(node, action).await.map(drop)
+    }
+}
+
+fn by_name(
+    volume: &Volume,
+    paths: impl IntoIterator<Item = PathBuf>,
+) -> BTreeMap<PathBuf, Overlap> {
+    let overlap =
+        |path: PathBuf| Overlap::by_name(&volume.path, &path).map(|overlap| (path, overlap));
+    paths.into_iter().filter_map(overlap).collect()
+}

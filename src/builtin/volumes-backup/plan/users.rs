@@ -1,0 +1,291 @@
+//! Who mounts which directory of a node: Pods, stopped workloads and unused claims of every namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use sampan_api::json::Json as _;
+use sampan_client::ObjectKey;
+use serde_json::Value;
+
+use crate::app::App;
+use crate::overlap::Overlap;
+use crate::update::workload::{self, CONTAINER_LISTS, pod_spec};
+
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+
+/// The objects that say who uses a directory.
+#[derive(Default)]
+pub(crate) struct ClusterObjects {
+    /// Pods and all kinds of workloads.
+    pub(crate) workloads: Vec<Value>,
+    pub(crate) claims: Vec<Value>,
+    pub(crate) volumes: Vec<Value>,
+}
+
+/// One use of a path on a node.
+#[derive(Debug, Clone)]
+pub(crate) struct Mount {
+    pub(crate) app: App,
+    /// `None` for a stopped workload or an unused claim.
+    pub(crate) pod: Option<ObjectKey>,
+    /// `None` for a `hostPath`.
+    pub(crate) claim: Option<ObjectKey>,
+    /// The path as the volume spells it.
+    pub(crate) source: PathBuf,
+    /// The source with the container's `subPath`.
+    pub(crate) path: PathBuf,
+    pub(crate) is_writable: bool,
+}
+
+/// A mount that shares files with a volume.
+#[derive(Debug, Clone)]
+pub(crate) struct VolumeUser {
+    pub(crate) mount: Mount,
+    pub(crate) overlap: Overlap,
+}
+
+impl VolumeUser {
+    /// Whether it would stay on the old copy.
+    pub(crate) fn must_stop(&self) -> bool {
+        self.overlap != Overlap::Above
+    }
+
+    /// Whether the volume may hold its data.
+    pub(crate) fn writes_inside(&self) -> bool {
+        self.must_stop() && self.mount.is_writable
+    }
+
+    /// What an exchange of the volume means for it. `None` if it only reads a parent, as a monitor does.
+    pub(crate) fn consequence(&self) -> Option<String> {
+        let Mount { app, path, .. } = &self.mount;
+        let effect = match (
+            self.must_stop(),
+            self.mount.is_writable,
+            self.mount.pod.is_some(),
+        ) {
+            (false, false, _) => return None,
+            (false, true, _) => "can write to the volume through that parent, and is not stopped",
+            (true, true, true) => "is stopped meanwhile, and its files there are set aside too",
+            (true, true, false) => "does not run now, but its files there are set aside too",
+            (true, false, true) => "only reads it, and is stopped meanwhile",
+            (true, false, false) => "only reads it, and does not run now",
+        };
+        Some(
+            format!("{} is used by {app}, which {effect}.", path.display())
+                .replace(char::is_control, " "),
+        )
+    }
+}
+
+impl ClusterObjects {
+    /// All mounts that are on this node, or would be if their workloads started there.
+    pub(crate) fn mounts_on(&self, node: &str) -> Vec<Mount> {
+        let claims = self.claims_on(node);
+        let mut mounts = Vec::new();
+        for (object, app) in self.users() {
+            let spec = pod_spec(object);
+            let pinned = spec["nodeName"]
+                .as_str()
+                .or(spec["nodeSelector"][HOSTNAME_LABEL].as_str());
+            if pinned.is_some_and(|pinned| pinned != node) {
+                continue;
+            }
+            for volume in spec.list("volumes") {
+                if let Some(path) = volume.at("hostPath.path").as_str() {
+                    mounts.extend(mounts_of(object, &app, volume.text("name"), path, None));
+                }
+            }
+            for (claim, path) in claims
+                .iter()
+                .filter(|(claim, _)| claim.namespace() == object.namespace())
+            {
+                for name in workload::volumes_with_claim(object, claim.name()) {
+                    mounts.extend(mounts_of(object, &app, name, path, Some(claim)));
+                }
+            }
+        }
+
+        // After `compose down`, only its claims show where a project has data.
+        for (claim, path) in claims {
+            let key = Some(key_of(claim));
+            if mounts.iter().all(|mount| mount.claim != key) {
+                mounts.push(Mount {
+                    app: App::of(claim),
+                    pod: None,
+                    claim: key,
+                    source: path.into(),
+                    path: path.into(),
+                    is_writable: true,
+                });
+            }
+        }
+        mounts
+    }
+
+    /// The Pods that have not ended and the workloads that have no such Pod, each with its app.
+    fn users(&self) -> Vec<(&Value, App)> {
+        let owner = |object: &Value| (object.namespace().to_owned(), workload::of(object));
+        let tops = self.workloads.iter().filter(|object| {
+            object["kind"] != "Pod"
+                && owner(object).1 == format!("{}/{}", object.text("kind"), object.name())
+        });
+        let tops = BTreeMap::from_iter(tops.map(|top| (owner(top), top)));
+
+        let mut users = Vec::new();
+        let mut running = BTreeSet::new();
+        for pod in self
+            .workloads
+            .iter()
+            .filter(|object| object["kind"] == "Pod" && !workload::has_ended(object))
+        {
+            users.push((pod, App::of(tops.get(&owner(pod)).unwrap_or(&pod))));
+            running.insert(owner(pod));
+        }
+        for (name, top) in tops {
+            // Only a Compose service runs again after its Job has ended.
+            if !running.contains(&name)
+                && (!workload::has_ended(top) || workload::is_of_project(top))
+            {
+                users.push((top, App::of(top)));
+            }
+        }
+        users
+    }
+
+    /// The claims whose directory may be on this node, each with its path.
+    fn claims_on(&self, node: &str) -> Vec<(&Value, &str)> {
+        let here = self.volumes.iter().filter(|volume| may_be_on(volume, node));
+        let paths = BTreeMap::from_iter(here.filter_map(|volume| {
+            let path = volume
+                .at("spec.local.path")
+                .as_str()
+                .or(volume.at("spec.hostPath.path").as_str())?;
+            Some((volume.name(), path))
+        }));
+        self.claims
+            .iter()
+            .filter_map(|claim| Some((claim, *paths.get(claim.text("spec.volumeName"))?)))
+            .collect()
+    }
+}
+
+/// Whether a PersistentVolume's affinity does not rule this node out by name.
+fn may_be_on(volume: &Value, node: &str) -> bool {
+    let rules_out = |rule: &Value| {
+        [HOSTNAME_LABEL, "metadata.name"].contains(&rule.text("key"))
+            && rule["operator"] == "In"
+            && rule.list("values").iter().all(|name| name != node)
+    };
+    let terms = volume.list("spec.nodeAffinity.required.nodeSelectorTerms");
+    terms.is_empty()
+        || terms.iter().any(|term| {
+            !term
+                .list("matchExpressions")
+                .iter()
+                .chain(term.list("matchFields"))
+                .any(rules_out)
+        })
+}
+
+/// The mounts of one volume of a Pod or workload. A `subPathExpr` counts as the whole volume.
+fn mounts_of(
+    object: &Value,
+    app: &App,
+    volume: &str,
+    source: &str,
+    claim: Option<&Value>,
+) -> Vec<Mount> {
+    let spec = pod_spec(object);
+    let is_read_only = spec.list("volumes").iter().any(|listed| {
+        listed["name"] == volume && listed["persistentVolumeClaim"]["readOnly"] == true
+    });
+    let containers = CONTAINER_LISTS.iter().flat_map(|list| spec.list(list));
+    let mounts = containers.flat_map(|container| container.list("volumeMounts"));
+    let describe = |mount: &Value| Mount {
+        app: app.clone(),
+        pod: (object["kind"] == "Pod").then(|| key_of(object)),
+        claim: claim.map(key_of),
+        source: source.into(),
+        path: Path::new(source)
+            .join(mount.text("subPath"))
+            .components()
+            .collect(),
+        is_writable: !is_read_only && mount["readOnly"] != true,
+    };
+    mounts
+        .filter(|mount| mount["name"] == volume)
+        .map(describe)
+        .collect()
+}
+
+fn key_of(object: &Value) -> ObjectKey {
+    ObjectKey::new(object.namespace(), object.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn user(kind: &str, name: &str, node: &str, path: &str, mut mount: Value) -> Value {
+        mount["name"] = "v".into();
+        let mut spec = json!({"nodeName": node, "volumes": [{"name": "v", "hostPath": {"path": path}}], "containers": [{"volumeMounts": [mount]}]});
+        if kind != "Pod" {
+            spec = json!({"template": {"spec": spec}});
+        }
+        json!({"kind": kind, "metadata": {"namespace": "home", "name": name}, "spec": spec})
+    }
+
+    #[test]
+    fn pods_stopped_workloads_and_unused_claims_are_users() {
+        let mut ended = user("Pod", "ended", "pi", "/srv/share", json!({}));
+        ended["status"] = json!({"phase": "Succeeded"});
+        let objects = ClusterObjects {
+            workloads: vec![
+                ended,
+                user("Pod", "elsewhere", "nas", "/srv/share", json!({})),
+                user("Pod", "beside", "pi", "/srv", json!({"subPath": "other"})),
+                user("Pod", "monitor", "pi", "/", json!({"readOnly": true})),
+                user("Pod", "browser", "pi", "/srv", json!({})),
+                user(
+                    "Pod",
+                    "reader",
+                    "pi",
+                    "/srv/share",
+                    json!({"readOnly": true}),
+                ),
+                user("Pod", "writer", "pi", "/srv", json!({"subPath": "share/a"})),
+                user("Deployment", "stopped", "pi", "/srv/share", json!({})),
+            ],
+            claims: vec![
+                json!({"metadata": {"labels": {workload::PROJECT_LABEL: "down"}}, "spec": {"volumeName": "pv"}}),
+            ],
+            volumes: vec![
+                json!({"metadata": {"name": "pv"}, "spec": {"hostPath": {"path": "/srv/share/b"}}}),
+            ],
+        };
+
+        let users = Vec::from_iter(objects.mounts_on("pi").into_iter().filter_map(|mount| {
+            let overlap = Overlap::by_name(Path::new("/srv/share"), &mount.path)?;
+            Some(VolumeUser { mount, overlap }).filter(|user| user.consequence().is_some())
+        }));
+        let found = users.iter().map(|user| {
+            (
+                user.mount.app.name.as_str(),
+                user.must_stop(),
+                user.writes_inside(),
+            )
+        });
+        assert_eq!(
+            Vec::from_iter(found),
+            [
+                ("Pod/browser", false, false),
+                ("Pod/reader", true, false),
+                ("Pod/writer", true, true),
+                ("Deployment/stopped", true, true),
+                ("down", true, true),
+            ]
+        );
+    }
+}

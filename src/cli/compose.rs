@@ -207,7 +207,11 @@ impl Invocation<'_> {
             Action::Down => return Ok(session.down(project, &self.down_options(project)).await?),
             Action::Undo => {
                 return Ok(session
-                    .undo(project, crate::undo::choice(self.arguments))
+                    .undo(
+                        project,
+                        crate::undo::choice(self.arguments),
+                        crate::undo::included(self.arguments),
+                    )
                     .await?);
             }
             Action::Ps => return Ok(self.ps_lines(session.ps(project, &self.services()).await?)),

@@ -19,6 +19,7 @@ const SUBJECT: &str = "KIND/NAME";
 const NAMESPACE: &str = "namespace";
 const REDO: &str = "redo";
 const BEFORE: &str = "before";
+const INCLUDE: &str = "include";
 const YES: &str = "yes";
 
 pub(crate) fn cli() -> Command {
@@ -46,15 +47,46 @@ fn name_option(id: &'static str, value_name: &'static str) -> Arg {
 }
 
 /// The flags that `sampan compose undo` has too.
-pub(crate) fn arguments() -> [Arg; 3] {
+pub(crate) fn arguments() -> [Arg; 4] {
     let flag = |id: &'static str| Arg::new(id).long(id).action(ArgAction::SetTrue);
     [
         flag(REDO).help("Undo the last undo"),
         name_option(BEFORE, "UPDATE")
             .conflicts_with(REDO)
             .help("Return to before an earlier update, which the question names"),
+        Arg::new(INCLUDE)
+            .long(INCLUDE)
+            .value_name("CLAIM|DIRECTORY")
+            .action(ArgAction::Append)
+            .value_parser(claim_or_directory)
+            .help("Also take back this volume, although another app can write to it"),
         flag(YES).short('y').help("Do not ask for confirmation"),
     ]
+}
+
+/// Makes a directory absolute. The name of a claim has no slash.
+fn claim_or_directory(text: &str) -> std::io::Result<String> {
+    if !text.contains('/') {
+        return Ok(text.to_owned());
+    }
+    let mut path = std::path::PathBuf::new();
+    for name in &std::path::absolute(text)? {
+        if name == ".." {
+            path.pop();
+        } else {
+            path.push(name);
+        }
+    }
+    Ok(path.display().to_string())
+}
+
+pub(crate) fn included(matches: &ArgMatches) -> Vec<String> {
+    matches
+        .get_many(INCLUDE)
+        .into_iter()
+        .flatten()
+        .cloned()
+        .collect()
 }
 
 pub(crate) fn choice(matches: &ArgMatches) -> UpdateChoice {
@@ -88,6 +120,7 @@ fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
         namespace: named.namespace,
         subject,
         choice: choice(matches),
+        included: included(matches),
     })
 }
 
@@ -100,10 +133,11 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         let operator = Operator::new(client, settings.clone(), terminal.clone());
         let undo = async {
             if let Some(confirmed) = operator.confirm_undo(&request).await? {
+                let summary = request.choice.summary(&confirmed.plan);
                 let restored = operator.undo(&request, confirmed).await?;
                 operator.snapshot_restored(&restored).await;
                 terminal.clear();
-                print::say(request.choice.summary());
+                print::say(summary);
             }
             anyhow::Ok(())
         };

@@ -5,6 +5,7 @@
 
 mod images;
 mod question;
+mod sharing;
 mod workloads;
 
 use anyhow::Context as _;
@@ -27,8 +28,20 @@ pub struct UndoRequest {
     pub namespace: String,
     pub subject: UndoSubject,
     pub choice: UpdateChoice,
+    /// The claims or absolute directories that go back although other apps can write to them.
+    pub included: Vec<String>,
     /// The command line without the choice.
     pub command: String,
+}
+
+impl UndoRequest {
+    fn command_with_choice(&self) -> String {
+        match &self.choice {
+            UpdateChoice::Last => self.command.clone(),
+            UpdateChoice::Redo => format!("{} --redo", self.command),
+            UpdateChoice::Named(id) => format!("{} --before {id}", self.command),
+        }
+    }
 }
 
 /// An undo that the owner has agreed to.
@@ -50,6 +63,7 @@ impl Operator {
             subject,
             choice,
             command,
+            ..
         } = request;
         let objects = self.workloads(namespace).await?;
         let claims = self.claims_of_subject(request, &objects).await?;
@@ -68,18 +82,24 @@ impl Operator {
             }));
         }
 
-        let volumes = self.volumes().await?;
+        let mut volumes =
+            Vec::from_iter(self.volumes().await?.into_iter().map(|(volume, _)| volume));
+        volumes.retain(|volume| {
+            claims
+                .iter()
+                .any(|claim| key_of(claim) == volume.claim && !has_opted_out(claim))
+        });
+        let sharing = sharing::Sharing::new(request, &objects, self.users_of(&volumes).await?)?;
         let mut histories = Vec::new();
         for claim in &claims {
             let key = key_of(claim);
             let mut known = ClaimHistory {
                 claim: key.name.clone(),
                 has_opted_out: has_opted_out(claim),
+                is_shared: sharing.is_shared(&key.name),
                 ..ClaimHistory::default()
             };
-            if !known.has_opted_out
-                && let Some((volume, _)) = volumes.iter().find(|(volume, _)| volume.claim == key)
-            {
+            if let Some(volume) = volumes.iter().find(|volume| volume.claim == key) {
                 known.history = self.image_history(volume).await?;
             }
             histories.push(known);
@@ -100,8 +120,10 @@ impl Operator {
         workloads::prepare(&mut plan, &objects)?;
         self.check_images(request, &plan, &objects).await?;
 
-        self.ask(question::render(request, &plan, &histories, &objects))
-            .await?;
+        self.ask(question::render(
+            request, &plan, &histories, &objects, &sharing,
+        ))
+        .await?;
         self.ensure_images(request, &plan).await?;
         Ok(Some(ConfirmedUndo {
             plan,
@@ -167,6 +189,11 @@ impl Operator {
             self.release(&mut hold).await?;
             return Ok(Vec::new());
         }
+        if plan.updates.is_empty() {
+            self.abandon_hold().await;
+            self.revert_workloads(&request.namespace, &plan).await?;
+            return Ok(Vec::new());
+        }
         let mut volumes = Vec::new();
         for claim in plan.updates.keys() {
             let volume = self
@@ -222,11 +249,14 @@ impl Operator {
         volumes: &[Volume],
         hold: &mut Hold,
     ) -> anyhow::Result<()> {
-        let command = match &request.choice {
-            UpdateChoice::Last => request.command.clone(),
-            UpdateChoice::Redo => format!("{} --redo", request.command),
-            UpdateChoice::Named(id) => format!("{} --before {id}", request.command),
-        };
+        let mut command = request.command_with_choice();
+        if !request.included.is_empty() {
+            command.extend(
+                plan.updates
+                    .keys()
+                    .map(|claim| format!(" --include {claim}")),
+            );
+        }
         // A static volume's download goes into the volume, where no Pod may tamper with it.
         let stops_first = volumes.iter().any(|volume| volume.is_static);
         if stops_first {

@@ -59,6 +59,7 @@ fn plan(
         .map(|(index, history)| ClaimHistory {
             claim: index.to_string(),
             has_opted_out: false,
+            is_shared: false,
             history: (*history).clone(),
         });
     let live = Images::from([(APP.to_owned(), ContainerImage::named(live))]);

@@ -1,6 +1,6 @@
 //! Decides which update an undo takes back, on which volumes, and to which images. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::SignedDuration;
 use serde::{Deserialize, Serialize};
@@ -33,11 +33,20 @@ pub enum UpdateChoice {
 
 impl UpdateChoice {
     /// The command's last line.
-    pub fn summary(&self) -> &'static str {
-        match self {
-            Self::Redo => "The images and data from before the undo are back.",
-            Self::Last | Self::Named(_) => "The earlier images and data are back.",
+    pub fn summary(&self, plan: &UndoPlan) -> String {
+        let what = if plan.updates.is_empty() {
+            "images"
+        } else {
+            "images and data"
+        };
+        let mut summary = match self {
+            Self::Redo => format!("The {what} from before the undo are back."),
+            Self::Last | Self::Named(_) => format!("The earlier {what} are back."),
+        };
+        for claim in &plan.shared {
+            summary += &format!(" The shared claim {claim} was left as it is.");
         }
+        summary
     }
 }
 
@@ -68,6 +77,8 @@ pub enum UndoError {
 pub(crate) struct ClaimHistory {
     pub(crate) claim: String,
     pub(crate) has_opted_out: bool,
+    /// Another app can write to it, and the owner has not named it.
+    pub(crate) is_shared: bool,
     pub(crate) history: ImageHistory,
 }
 
@@ -134,6 +145,9 @@ pub struct UndoPlan {
     pub images: BTreeMap<String, ImageRevert>,
     /// The Jobs that replace those of a Compose project, whose images are immutable.
     pub(crate) jobs: Vec<Value>,
+    /// The claims that stay as they are for the sake of other apps.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) shared: BTreeSet<String>,
 }
 
 impl UndoPlan {
@@ -207,9 +221,11 @@ pub(crate) fn plan(
                 UpdateChoice::Named(id) => update.id.starts_with(id),
                 UpdateChoice::Last | UpdateChoice::Redo => true,
             })
+            .map(|update| (claim, update))
     });
-    let lead = chosen
-        .max_by_key(|update| update.time)
+    // The history of a shared claim also has the changes of other apps.
+    let (_, lead) = chosen
+        .max_by_key(|(claim, update)| (!claim.is_shared, update.time))
         .ok_or(UndoError::NoUpdate)?;
     match (choice, lead.kind) {
         (UpdateChoice::Named(_), _) => {}
@@ -221,12 +237,30 @@ pub(crate) fn plan(
     }
 
     let mut plan = UndoPlan::default();
-    for ClaimHistory { claim, history, .. } in claims.iter().filter(|claim| !claim.has_opted_out) {
+    for ClaimHistory {
+        claim,
+        history,
+        is_shared,
+        ..
+    } in claims.iter().filter(|claim| !claim.has_opted_out)
+    {
+        let update = counterpart(&candidates(history, subject), lead);
+        if *is_shared {
+            let images = update
+                .into_iter()
+                .flat_map(|update| reverts(update, &history.images, live));
+            for (key, revert) in images.filter(|(key, _)| subject.has(key)) {
+                plan.images.entry(key).or_insert(revert);
+            }
+            plan.shared.insert(claim.clone());
+            continue;
+        }
+
         let missing = |reason: &str| UndoError::NoSnapshot {
             claim: claim.clone(),
             reason: reason.to_owned(),
         };
-        let Some(update) = counterpart(&candidates(history, subject), lead) else {
+        let Some(update) = update else {
             let mut changes = lead
                 .changes()
                 .filter(|(key, _)| lead.before.contains_key(*key));

@@ -243,6 +243,7 @@ impl Session {
         &self,
         project: Option<&Project>,
         choice: UpdateChoice,
+        included: Vec<String>,
     ) -> Result<Vec<String>> {
         let record = self.record().await?;
         if record.is_null() {
@@ -257,6 +258,7 @@ impl Session {
             namespace: self.namespace.clone(),
             subject: UndoSubject::Project,
             choice,
+            included,
             command: format!("sampan compose -p {} undo", self.project_name),
         };
         let confirmed = self.operator.confirm_undo(&request).await;
@@ -273,6 +275,7 @@ impl Session {
         live.retain(|workload| {
             !starts_all && !is_stopped(workload) && workload.holds("Complete").is_none()
         });
+        let summary = request.choice.summary(&confirmed.plan);
         let restored = self.operator.undo(&request, confirmed).await;
         let restored = restored.map_err(|error| CommandError::Undo(error.into()))?;
         self.remember_images(&images).await?;
@@ -291,7 +294,7 @@ impl Session {
         }
         self.operator.snapshot_restored(&restored).await;
         started?;
-        Ok(vec![request.choice.summary().to_owned()])
+        Ok(vec![summary])
     }
 
     /// Comes first, since a line counts only while its earlier image runs. Returns the project's images after the undo.

@@ -6,6 +6,7 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use super::UndoRequest;
+use super::sharing::Sharing;
 use super::workloads::is_top;
 use crate::update::history::UpdateKind;
 use crate::update::undo::{ClaimHistory, UndoPlan, UndoSubject, candidates, is_redo};
@@ -46,6 +47,7 @@ pub(super) fn render(
     plan: &UndoPlan,
     claims: &[ClaimHistory],
     objects: &[Value],
+    sharing: &Sharing,
 ) -> String {
     let mut lines = vec!["This stops the Pods, and brings back:".to_owned()];
     for (key, revert) in &plan.images {
@@ -57,7 +59,7 @@ pub(super) fn render(
     }
 
     let mut notes = BTreeSet::new();
-    for ClaimHistory { claim, .. } in claims {
+    for ClaimHistory { claim, .. } in claims.iter().filter(|claim| !claim.is_shared) {
         let Some(update) = plan.updates.get(claim) else {
             notes.insert(format!("Claim {claim} stays as it is."));
             continue;
@@ -86,7 +88,12 @@ pub(super) fn render(
             ));
         }
     }
-    lines.push("All that was written since then is set aside; --redo brings it back.".to_owned());
+    if !plan.updates.is_empty() {
+        lines.push(
+            "All that was written since then is set aside; --redo brings it back.".to_owned(),
+        );
+    }
+    lines.extend(sharing.describe(request, plan));
 
     for object in objects.iter().filter(|object| is_top(object)) {
         let name = workload::of(object);
@@ -109,7 +116,9 @@ pub(super) fn render(
     }
     lines.extend(notes);
     let oldest = plan.updates.values().map(|update| update.time).min();
-    lines.extend(choices(claims, &request.subject, oldest));
+    if oldest.is_some() {
+        lines.extend(choices(claims, &request.subject, oldest));
+    }
     lines.push("Continue?".to_owned());
     Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " "))).join("\n")
 }

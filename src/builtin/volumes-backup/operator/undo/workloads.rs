@@ -41,6 +41,7 @@ pub(super) fn prepare(plan: &mut UndoPlan, objects: &[Value]) -> anyhow::Result<
         if !plan
             .updates
             .keys()
+            .chain(&plan.shared)
             .any(|claim| workload::uses_claim(object, claim))
         {
             plan.images

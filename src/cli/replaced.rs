@@ -116,12 +116,17 @@ fn list(found: &[ReplacedData], needs: &Needs<'_>) -> Vec<ReplacedData> {
         if reason.is_none() {
             removable.push(data.clone());
         }
+        let mut status = reason.map_or("removable".to_owned(), |reason| format!("stays: {reason}"));
+        if size.was_written_later(data) {
+            status +=
+                "; written to after it was set aside, so it may hold data that is nowhere else";
+        }
         rows.push([
             data.kind.name().to_owned(),
             format!("{bound}{}", crate::backup::size(size.bytes)),
             sampan_api::table::human_duration(age),
             shown(data),
-            reason.map_or("removable".to_owned(), |reason| format!("stays: {reason}")),
+            status,
         ]);
     }
     print::table(&rows).into_iter().for_each(print::say);

@@ -89,6 +89,10 @@ pub struct Needs<'a> {
     used_paths: Vec<PathBuf>,
     /// What any container has mounted, relative to its file system.
     mount_roots: BTreeSet<PathBuf>,
+    /// The open files and working directories of all processes, each as its process sees it.
+    open_paths: BTreeSet<PathBuf>,
+    /// The directories of volumes that this machine does not have.
+    missing_volumes: Vec<PathBuf>,
 }
 
 impl<'a> Needs<'a> {
@@ -98,13 +102,16 @@ impl<'a> Needs<'a> {
     ) -> anyhow::Result<Self> {
         let mounts = mountinfo::read()?.into_iter();
         let mut used_paths = Vec::from_iter(mounts.map(|mount| mount.mount_point));
+        let mut missing_volumes = Vec::new();
         let own = ["db", "tls"].map(|name| settings.server_dir().join(name));
         for path in cluster
             .iter()
             .flat_map(|cluster| &cluster.paths)
             .chain(&own)
         {
-            used_paths.push(resolve(path).ok().flatten().unwrap_or_else(|| path.clone()));
+            let real = resolve(path).ok().flatten();
+            missing_volumes.extend(real.is_none().then(|| path.clone()));
+            used_paths.push(real.unwrap_or_else(|| path.clone()));
         }
 
         // Most entries of these two directories have no such file, and a process may end at any time.
@@ -125,6 +132,11 @@ impl<'a> Needs<'a> {
             cluster,
             used_paths,
             mount_roots,
+            open_paths: processes
+                .iter()
+                .flat_map(|process| open_paths(process))
+                .collect(),
+            missing_volumes,
         })
     }
 
@@ -134,6 +146,25 @@ impl<'a> Needs<'a> {
             Ok(reason) => reason.map(str::to_owned),
             Err(error) => Some(format!("{error:#}")),
         }
+    }
+
+    /// Whether a volume that lay inside the replaced one was set aside with it, and has not come back.
+    fn holds_missing_volume(&self, data: &ReplacedData, name: &str) -> Result<bool, disk::Error> {
+        let Some((stem, _)) = name::split_time(name) else {
+            return Ok(false);
+        };
+        for volume in &self.missing_volumes {
+            let parents = volume
+                .ancestors()
+                .skip(1)
+                .filter(|parent| parent.ends_with(stem));
+            for relative in parents.filter_map(|parent| volume.strip_prefix(parent).ok()) {
+                if disk::exists(&data.path.join(relative))? {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     fn check(&self, data: &ReplacedData) -> anyhow::Result<Option<&'static str>> {
@@ -146,9 +177,17 @@ impl<'a> Needs<'a> {
         {
             return Ok(Some("a mount or a volume uses it"));
         }
+        if data.kind == Kind::Volume && self.open_paths.iter().flatten().any(|part| part == name) {
+            return Ok(Some("a process has files in it open"));
+        }
         let name = name.to_string_lossy();
         if name.starts_with(REMOVING) {
             return Ok(None);
+        }
+        if self.holds_missing_volume(data, &name)? {
+            return Ok(Some(
+                "it holds the directory of another volume, which is missing",
+            ));
         }
 
         let server_dir = self.settings.server_dir();
@@ -185,6 +224,16 @@ impl<'a> Needs<'a> {
             }
         })
     }
+}
+
+/// The open files and the working directory of an entry of `/proc`.
+fn open_paths(process: &Path) -> impl Iterator<Item = PathBuf> {
+    let mut links = disk::list(&process.join("fd"))
+        .ok()
+        .flatten()
+        .unwrap_or_default();
+    links.push(process.join("cwd"));
+    links.into_iter().filter_map(|link| link.read_link().ok())
 }
 
 /// Whether a Raft member has yet to compare a replaced store with the cluster's data.

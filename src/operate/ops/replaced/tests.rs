@@ -153,3 +153,22 @@ fn format_1_is_read_and_written() {
     .unwrap();
     assert_eq!(found(&settings).len(), 1);
 }
+
+#[test]
+fn a_copy_that_another_app_depends_on_stays_and_a_late_write_is_noticed() {
+    let (_scratch, settings) = machine("storage/replaced/share-@/letters/a");
+    let data = &found(&settings)[0];
+    let mut cluster = ClusterVolumes::default();
+
+    let file = fs::File::open(data.path.join("letters/a")).unwrap();
+    assert_kept(&settings, Some(&cluster), "open");
+    assert!(Size::of(data, None).was_written_later(data));
+    file.set_modified(data.since.into()).unwrap();
+    assert!(!Size::of(data, None).was_written_later(data));
+    drop(file);
+
+    cluster.paths.push(settings.data_dir.join("share/letters"));
+    assert_kept(&settings, Some(&cluster), "another volume");
+    fs::create_dir_all(&cluster.paths[0]).unwrap();
+    assert_kept(&settings, Some(&cluster), "");
+}

@@ -10,8 +10,8 @@ use std::time::Instant;
 use rustix::fs::{Mode, OFlags};
 use sampan_util::disk;
 
-use super::ReplacedData;
 use super::name::REMOVING;
+use super::{Kind, ReplacedData};
 
 /// Each level holds a file descriptor.
 const MAX_DEPTH: usize = 512;
@@ -22,6 +22,8 @@ pub struct Size {
     pub bytes: u64,
     /// Not all of it was read.
     pub is_partial: bool,
+    /// When a file in it was last written, in seconds since 1970.
+    last_write: i64,
 }
 
 impl Size {
@@ -40,11 +42,18 @@ impl Size {
         size
     }
 
+    /// Whether an app has gone on writing to a volume's data, which may then be the only copy of those writes.
+    pub fn was_written_later(&self, data: &ReplacedData) -> bool {
+        data.kind == Kind::Volume && self.last_write > data.since.as_second()
+    }
+
     /// Counts one entry, and returns its children. The names of a file share its size.
     fn add(&mut self, path: &Path, device: u64) -> io::Result<Vec<PathBuf>> {
         let entry = path.symlink_metadata()?;
         if !entry.is_dir() {
             self.bytes += entry.blocks() * 512 / entry.nlink().max(1);
+            // A rename changes only the ctime, and an app can set any mtime.
+            self.last_write = self.last_write.max(entry.mtime().min(entry.ctime()));
         } else if entry.dev() == device {
             self.bytes += entry.blocks() * 512;
             return Ok(disk::list(path)?.unwrap_or_default());

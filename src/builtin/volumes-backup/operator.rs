@@ -46,6 +46,7 @@ use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{Repository, blocking};
 pub use namespace::RestoredNamespace;
+pub use protect::Protection;
 pub use undo::{ConfirmedUndo, UndoRequest};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

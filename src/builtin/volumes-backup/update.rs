@@ -35,6 +35,27 @@ const UNDO_SUFFIX: &str = "00000000";
 const KEEP_LAST: usize = 3;
 const KEEP_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
 
+/// A snapshot displaces only those of its own class. So a loop of retries is bounded, and keeps the only copy of unmigrated data.
+#[derive(PartialEq, Eq)]
+enum RetentionClass {
+    FirstAttempt,
+    LaterAttempt,
+    Undo,
+}
+
+impl RetentionClass {
+    /// Version 0.5 stored no `update` with a snapshot.
+    fn of(id: &str, update: Option<&history::Update>) -> Self {
+        if id.ends_with(UNDO_SUFFIX) {
+            Self::Undo
+        } else if update.is_none_or(|update| update.attempt.is_first()) {
+            Self::FirstAttempt
+        } else {
+            Self::LaterAttempt
+        }
+    }
+}
+
 pub(crate) fn has_opted_out(claim: &PersistentVolumeClaim) -> bool {
     let value = annotation(&claim.metadata, CLAIM_ANNOTATION).unwrap_or_default();
     ["false", "no", "off", "0"].contains(&value.trim().to_ascii_lowercase().as_str())
@@ -53,7 +74,7 @@ pub(crate) fn max_pause(volume: &Volume) -> Option<Duration> {
     millis.parse().ok().map(Duration::from_millis)
 }
 
-/// Whether a snapshot is too old, or three later ones of its volume are among `all`.
+/// Whether a snapshot is too old, or three later ones of its volume and class are among `all`.
 ///
 /// Its age counts only up to `max_age`.
 pub(crate) fn is_expired(
@@ -62,12 +83,13 @@ pub(crate) fn is_expired(
     now: Timestamp,
     max_age: Duration,
 ) -> bool {
+    let class = |snapshot: &Snapshot| RetentionClass::of(&snapshot.run, snapshot.update.as_deref());
     // One that a wrong clock has put into the future displaces none. A repeated upload counts once.
     let later = all.iter().filter(|other| {
         other.volume == snapshot.volume
             && other.time > snapshot.time
             && other.time <= now
-            && other.run.ends_with(UNDO_SUFFIX) == snapshot.run.ends_with(UNDO_SUFFIX)
+            && class(other) == class(snapshot)
     });
     let runs = std::collections::BTreeSet::from_iter(later.map(|other| &other.run));
     // A jump of the clock ages none.

@@ -12,7 +12,7 @@ use sampan_api::link::Link;
 use sampan_client::{Client, ListParams, Recorder};
 use sampan_config::Settings;
 use sampan_kubelet::pod;
-use sampan_kubelet::updates::{ImageUse, UpdateHook};
+use sampan_kubelet::updates::{ContainerImage, ImageUse, UpdateHook};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{timeout, timeout_at};
 
@@ -24,12 +24,13 @@ use crate::update::copy::{CopyRun, CopySource, TOO_SLOW, Upload};
 use crate::update::history::{self, ContainerStart, ImageHistory, Update, UpdateKind};
 use crate::update::workload::{self, Images};
 use crate::update::{CLAIM_ANNOTATION, PROTECTED, UNPROTECTED, max_pause};
-use crate::{Volume, stage, uses_any};
+use crate::{Volume, claims_in_use, stage, uses_any};
 
 /// How long a new image waits at most, and how much of that the copy may take.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(57);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const TURNED_OFF: &str = "snapshots before updates were off; see `sampan backup setup --help`";
 
 /// Takes a node's snapshots before updates.
@@ -102,14 +103,14 @@ impl UpdateGuard {
     async fn before_start(&self, image_use: &ImageUse) -> anyhow::Result<()> {
         let deadline = Instant::now() + COPY_TIMEOUT;
         let namespace = pod::namespace(&image_use.pod);
-        let owner =
-            workload::of(&serde_json::json!({"kind": "Pod", "metadata": image_use.pod.metadata}));
+        let owner = owner_of(&image_use.pod);
         let start = ContainerStart {
             key: format!("{owner}/{}", image_use.container),
             image: image_use.image.clone(),
             pod: pod::uid(&image_use.pod).to_owned(),
             run: image_use.run,
         };
+        self.detect_retry(image_use, &start).await?;
         let claims = self.updated_by(&start, image_use.claims.clone()).await?;
         if claims.is_empty() {
             return Ok(());
@@ -151,6 +152,64 @@ impl UpdateGuard {
         self.snapshot(volumes, &update, deadline, Control::default())
             .await
             .map(drop)
+    }
+
+    /// Makes this start a retry if the workload's other Pods all still have the version from before the last update.
+    async fn detect_retry(
+        &self,
+        image_use: &ImageUse,
+        start: &ContainerStart,
+    ) -> anyhow::Result<()> {
+        for (claim, path) in &image_use.claims {
+            let suspect = start.clone();
+            let old = self
+                .edit(path, move |history| history.retried_from(&suspect))
+                .await?;
+            if let Some(old) = old
+                && self.peers_run_only(&old, image_use, claim).await
+            {
+                let start = start.clone();
+                self.edit(path, move |history| history.record_unseen_rollback(&start))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the workload has other Pods on this claim, and each has the `old` image in this container.
+    async fn peers_run_only(
+        &self,
+        old: &ContainerImage,
+        image_use: &ImageUse,
+        claim: &str,
+    ) -> bool {
+        let namespace = pod::namespace(&image_use.pod);
+        let own = ListParams::fields(format!("spec.nodeName={}", self.node));
+        // Without a server no rollout advances, and a start must not wait for one.
+        let Ok(Ok(mut peers)) =
+            timeout(PEER_TIMEOUT, self.client.list::<Pod>(Some(namespace), &own)).await
+        else {
+            return false;
+        };
+        peers.retain(|peer| {
+            owner_of(peer) == owner_of(&image_use.pod)
+                && !pod::is_being_deleted(peer)
+                && claims_in_use(peer).iter().any(|used| used.name == claim)
+                && pod::uid(peer) != pod::uid(&image_use.pod)
+        });
+
+        let has_old_image = |peer: &Pod| {
+            let lists = peer
+                .status
+                .iter()
+                .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+            lists.flatten().flatten().any(|container| {
+                let is_its_id = |id: &String| !id.is_empty() && container.image_id.ends_with(id);
+                container.name == image_use.container
+                    && (is_its_id(&old.id) || is_its_id(&old.digest))
+            })
+        };
+        !peers.is_empty() && peers.iter().all(has_old_image)
     }
 
     /// The claims for which this start begins an update. It is recorded for the others.
@@ -208,9 +267,8 @@ impl UpdateGuard {
         for (volume, upload) in volumes {
             let update = update.clone();
             let update = self
-                .edit(&volume.path, move |history| history.begin(&update))
+                .edit(&volume.path, move |history| history.complete(&update))
                 .await?;
-            let Some(update) = update else { continue };
             sources.push(CopySource {
                 volume,
                 update,
@@ -250,7 +308,7 @@ impl UpdateGuard {
             self.edit(&volume.path, move |history| history.push(update))
                 .await?;
         }
-        if update.kind == UpdateKind::Update {
+        if first.update.kind == UpdateKind::Update {
             self.announce(&update.after, &first, &failures);
         }
         Ok(failures)
@@ -309,4 +367,8 @@ impl UpdateGuard {
             recorder.record(about, !failures.is_empty(), reason, message.clone());
         }
     }
+}
+
+fn owner_of(pod: &Pod) -> String {
+    workload::of(&serde_json::json!({"kind": "Pod", "metadata": pod.metadata}))
 }

@@ -15,6 +15,19 @@ use crate::update::{has_opted_out, max_pause};
 /// A node gives up after a minute, unless another command's task comes first.
 const TIMEOUT: Duration = Duration::from_secs(70);
 
+/// What the snapshot before a change of images is good for, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protection {
+    /// It holds every write, and the new version has never run on that data.
+    Whole,
+    /// It holds every write, but the new version may have run before.
+    LaterAttempt,
+    /// The images return to those from before the last update, and an undo looks past that.
+    Rollback,
+    /// A node does not confirm it. Version 0.5 takes none for a retry.
+    Unknown,
+}
+
 impl Operator {
     /// The volumes of these claims that get a snapshot before an update, and why others do not although they have not opted out.
     pub async fn protectable(&self, claims: &[ObjectKey]) -> (Vec<Volume>, Vec<String>) {
@@ -63,6 +76,22 @@ impl Operator {
                 vec!["the snapshot takes over a minute".to_owned()]
             }
         }
+    }
+
+    /// What an undo would make of the update that [`Self::protect`] has just recorded without a failure.
+    pub async fn protection(&self, volumes: &[Volume], id: &str) -> Protection {
+        let mut weakest = Protection::Whole;
+        for volume in volumes {
+            let history = self.image_history(volume).await.unwrap_or_default();
+            let found = history.updates.iter().find(|update| update.id == id);
+            weakest = weakest.max(match found {
+                None => Protection::Unknown,
+                Some(update) if update.kind == UpdateKind::Rollback => Protection::Rollback,
+                Some(update) if update.attempt.is_first() => Protection::Whole,
+                Some(_) => Protection::LaterAttempt,
+            });
+        }
+        weakest
     }
 
     /// Takes back [`Self::protect`] for the update of this ID, which has not run. Returns whether all nodes have done so.

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::jiff::Timestamp;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use sampan_volumes::position::DirectoryPosition;
 use serde::{Deserialize, Serialize};
 
 use super::restic::{Call, Restic};
 use super::{lineage, receipt};
 use crate::plan::{dating, history};
+use crate::update::history::Update;
 
 /// On all of our regular snapshots. The snapshots of other programs are neither read nor forgotten.
 pub(crate) const OURS: &str = "sampan";
@@ -20,6 +22,8 @@ const FORMAT: &str = "1";
 const SCHEMA: &str = "2";
 const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
 const TRACKED_TAG: &str = "tracked";
+/// Its value is the [`Update`] as percent-encoded JSON.
+const UPDATE_TAG: &str = "update";
 /// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
 pub const CLUSTER: &str = "cluster";
 
@@ -157,6 +161,9 @@ pub struct Snapshot {
     pub is_misdated: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_before_update: bool,
+    /// The update that it precedes.
+    #[serde(skip)]
+    pub update: Option<Box<Update>>,
 }
 
 #[derive(Clone, Deserialize)]
@@ -198,6 +205,14 @@ impl Snapshot {
         .filter(|(_, id)| !id.is_empty());
         let mut optional = Vec::from_iter(known.map(|(key, id)| format!("{key}={id}")));
         optional.extend(self.order.tags());
+        optional.extend(self.update.iter().map(|update| {
+            // restic splits tags at commas.
+            let text = serde_json::json!(update).to_string();
+            format!(
+                "{UPDATE_TAG}={}",
+                utf8_percent_encode(&text, NON_ALPHANUMERIC)
+            )
+        }));
         optional.extend(self.is_tracked.then(|| TRACKED_TAG.to_owned()));
         optional.extend(self.has_older_volumes.then(|| OLDER_VOLUMES_TAG.to_owned()));
         let optional = String::from_iter(optional.iter().map(|tag| format!(",{tag}")));
@@ -287,6 +302,10 @@ impl Snapshot {
                 uploaded: uploaded.unwrap_or(time),
                 is_misdated: false,
                 is_before_update: owner == BEFORE_UPDATE,
+                update: serde_json::from_str(
+                    &percent_decode_str(&text(UPDATE_TAG)).decode_utf8_lossy(),
+                )
+                .ok(),
             });
         }
         Ok(all)
@@ -382,6 +401,7 @@ mod tests {
     fn a_snapshot_from_before_an_update_is_in_no_history() {
         let taken = Snapshot {
             is_before_update: true,
+            update: Some(Box::default()),
             consistency: Consistency::Stopped,
             ..Snapshot::default()
         };

@@ -51,6 +51,8 @@ pub(crate) struct LocalCopy {
     pub(crate) snapshot: Snapshot,
     /// The images that last ran on this data.
     images: Vec<String>,
+    /// Version 0.5 recorded none.
+    update: Option<Box<Update>>,
     pub(crate) upload: Upload,
 }
 
@@ -64,7 +66,11 @@ impl LocalCopy {
                 None
             })
         };
-        Ok(files.iter().filter_map(read).collect())
+        let mut copies: Vec<Self> = files.iter().filter_map(read).collect();
+        for copy in &mut copies {
+            copy.snapshot.update.clone_from(&copy.update);
+        }
+        Ok(copies)
     }
 
     fn record(&self, agent_dir: &Path) -> PathBuf {
@@ -244,6 +250,7 @@ impl CopyRun {
             directory,
             snapshot: capture::describe(volume, &stage, common),
             images: update.before.values().map(|image| image.pinned()).collect(),
+            update: Some(Box::new(update.clone())),
             upload: *upload,
         };
         copy.save(&agent_dir)?;

@@ -13,7 +13,7 @@ use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 use super::workload::{self, Images};
-use super::{ContainerImage, KEEP_FOR, KEEP_LAST, UNDO_SUFFIX};
+use super::{ContainerImage, KEEP_FOR, KEEP_LAST, RetentionClass, UNDO_SUFFIX};
 use crate::WORK_DIRECTORY;
 
 /// In the agent directory.
@@ -21,8 +21,8 @@ const DIRECTORY: &str = "volume-images";
 pub(super) const FORMAT: u64 = 1;
 /// Workloads that share a volume and change within this time are one update, as after `helm upgrade`.
 const JOIN_WINDOW: SignedDuration = SignedDuration::from_mins(10);
-/// Rollbacks and retries within this time belong to the update. Snapshots of them would displace the only one of unmigrated data.
-const RETRY_WINDOW: SignedDuration = SignedDuration::from_hours(3);
+/// A workload that gets the same version within this time is part of the update.
+const FOLLOW_WINDOW: SignedDuration = SignedDuration::from_hours(3);
 /// Beyond this, the containers of Jobs and bare Pods are forgotten.
 const MAX_CONTAINERS: usize = 32;
 
@@ -54,6 +54,24 @@ pub enum UpdateKind {
     Withdrawn,
 }
 
+/// Whether an update's images have been on the volume before.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Attempt {
+    #[default]
+    First,
+    /// A rollback, or a retry after one. Its snapshot has all writes, but the new version has already run on that data.
+    Repeat,
+    /// It goes on with the update of this ID, which a one-off run or an unfinished command has begun.
+    Continues(String),
+}
+
+impl Attempt {
+    pub(crate) fn is_first(&self) -> bool {
+        *self == Self::First
+    }
+}
+
 /// A change of images, with the snapshot from before it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -70,6 +88,8 @@ pub struct Update {
     pub(crate) failure: Option<String>,
     /// The snapshot's files may be of different instants.
     pub(crate) is_live: bool,
+    #[serde(skip_serializing_if = "Attempt::is_first")]
+    pub(crate) attempt: Attempt,
 }
 
 /// A container that is about to run.
@@ -97,6 +117,10 @@ impl Update {
         undo.kind = UpdateKind::PendingUndo;
         undo.id.push_str(UNDO_SUFFIX);
         undo
+    }
+
+    fn class(&self) -> RetentionClass {
+        RetentionClass::of(&self.id, Some(self))
     }
 
     /// What a container ran before. For a new one, that is the version that the others had of its image.
@@ -161,7 +185,7 @@ impl ImageHistory {
             }
             if continues(last, start, now) {
                 last.after.insert(key.clone(), image.clone());
-            } else if !retries(last, key, image, now) {
+            } else {
                 return false;
             }
         }
@@ -179,8 +203,7 @@ impl ImageHistory {
         if !self.images.contains_key(key) {
             self.pod.clone_from(pod);
             if self.images.len() >= MAX_CONTAINERS {
-                self.images
-                    .retain(|key, _| !key.starts_with("Job/") && !key.starts_with("Pod/"));
+                self.images.retain(|key, _| !workload::runs_once(key));
             }
         }
         self.images.insert(key.clone(), image.clone());
@@ -203,66 +226,126 @@ impl ImageHistory {
         is_related && !has_run && self.pod != start.pod
     }
 
-    /// Completes an update that names only some of the volume's containers.
+    /// Completes an update that names only some of the volume's containers, and relates it to the earlier ones.
     pub(crate) fn complete(&self, update: &Update) -> Update {
         let mut before = self.images.clone();
         merge(&mut before, &update.before);
         let mut after = before.clone();
         merge(&mut after, &update.after);
-        Update {
+        let mut update = Update {
             before,
             after,
             ..update.clone()
+        };
+        if update.kind == UpdateKind::Update {
+            (update.kind, update.attempt) = self.classify(&update);
         }
+        update
     }
 
-    /// [Completes](Self::complete) an update. `None` for a rollback or retry of the last one, whose snapshot covers it.
-    pub(crate) fn begin(&mut self, update: &Update) -> Option<Update> {
-        let update = self.complete(update);
-        let is_retry = self.updates.last().is_some_and(|last| {
-            last.failure.is_none()
-                && update
-                    .changes()
-                    .all(|(key, image)| retries(last, key, image, update.time))
-        });
-        if is_retry && update.kind == UpdateKind::Update {
-            self.images = update.after;
-            return None;
+    fn classify(&self, update: &Update) -> (UpdateKind, Attempt) {
+        let earlier = self
+            .updates
+            .iter()
+            .rev()
+            .filter(|old| old.id != update.id && old.kind != UpdateKind::PendingUndo);
+        let earlier = Vec::from_iter(earlier.take_while(|old| old.kind != UpdateKind::Undo));
+
+        if let Some(last) = earlier
+            .first()
+            .filter(|last| last.kind == UpdateKind::Update)
+        {
+            if update
+                .changes()
+                .all(|(key, image)| runs(&last.before, key, image))
+            {
+                return (UpdateKind::Rollback, Attempt::Repeat);
+            }
+            let has_begun = |(key, image): (&String, &ContainerImage)| {
+                last.changes().any(|(begun, new)| {
+                    new.is_same(image) && (begun == key || workload::runs_once(begun))
+                })
+            };
+            if update.changes().any(has_begun) {
+                let first = match &last.attempt {
+                    Attempt::Continues(id) => id,
+                    _ => &last.id,
+                };
+                return (UpdateKind::Update, Attempt::Continues(first.clone()));
+            }
         }
-        Some(update)
+
+        let was_tried = |image: &ContainerImage| {
+            earlier
+                .iter()
+                .flat_map(|old| old.changes())
+                .any(|(_, tried)| tried.is_same(image))
+        };
+        if update.changes().all(|(_, image)| was_tried(image)) {
+            return (UpdateKind::Update, Attempt::Repeat);
+        }
+        (UpdateKind::Update, Attempt::First)
+    }
+
+    /// The old version of a container, if this start may retry the last update. A rolling update that fails and is rolled back
+    /// never stops that version, so no start shows the rollback.
+    pub(crate) fn retried_from(&self, start: &ContainerStart) -> Option<ContainerImage> {
+        let last = self.updates.last()?;
+        let is_again = start.run == RunKind::First
+            && last.kind == UpdateKind::Update
+            && !last.pod.is_empty()
+            && last.pod != start.pod
+            && runs(&last.after, &start.key, &start.image);
+        last.before
+            .get(&start.key)
+            .filter(|old| is_again && !old.is_same(&start.image))
+            .cloned()
+    }
+
+    /// Records the rollback that [`Self::retried_from`] has suspected.
+    pub(crate) fn record_unseen_rollback(&mut self, start: &ContainerStart) {
+        let Some(last) = self.retried_from(start).and(self.updates.last()) else {
+            return;
+        };
+        let mut old = last.before.clone();
+        old.retain(|key, _| workload::of_key(key) == workload::of_key(&start.key));
+        let rollback = Update {
+            failure: Some("the old version had never stopped".to_owned()),
+            ..Update::new(Images::new(), old)
+        };
+        self.push(self.complete(&rollback));
     }
 
     /// Adds a [complete](Self::complete) update, in place of an earlier attempt.
-    pub(crate) fn push(&mut self, mut update: Update) {
+    pub(crate) fn push(&mut self, update: Update) {
         self.updates
             .retain(|old| old.id != update.id && old.kind != UpdateKind::PendingUndo);
-        let is_reverse = self.updates.last().is_some_and(|last| {
-            last.kind == UpdateKind::Update
-                && update
-                    .changes()
-                    .all(|(key, image)| runs(&last.before, key, image))
-        });
-        if is_reverse && update.kind == UpdateKind::Update {
-            update.kind = UpdateKind::Rollback;
-        }
         if update.kind != UpdateKind::PendingUndo {
             self.images.clone_from(&update.after);
             // Updates without a snapshot displace none that has one. The last may be what a rollback refers to.
             let last = self.updates.pop();
             self.updates.retain(|old| old.failure.is_none());
-            let is_alike = |old: &Update| old.kind == update.kind;
-            if self.updates.iter().filter(|old| is_alike(old)).count() > KEEP_LAST
+            self.updates.extend(last);
+            let is_alike = |old: &Update| old.failure.is_none() && old.class() == update.class();
+            if update.failure.is_none()
+                && self.updates.iter().filter(|old| is_alike(old)).count() >= KEEP_LAST
                 && let Some(oldest) = self.updates.iter().position(is_alike)
             {
                 self.updates.remove(oldest);
             }
-            self.updates.extend(last);
         }
         self.updates.push(update);
     }
 
     /// Forgets an update that never ran.
     pub(crate) fn withdraw(&mut self, id: &str) {
+        // The next start of the old version has passed for its rollback.
+        if let [.., withdrawn, last] = &self.updates[..]
+            && withdrawn.id == id
+            && last.kind == UpdateKind::Rollback
+        {
+            self.updates.pop();
+        }
         if let Some(update) = self.updates.pop_if(|last| last.id == id) {
             self.images = update.before;
         }
@@ -294,18 +377,10 @@ fn continues(last: &Update, start: &ContainerStart, now: Timestamp) -> bool {
     }
     // A CronJob gets the same version only with its next run.
     let is_in_time =
-        start.key.starts_with("CronJob/") || now.duration_since(last.time).abs() < RETRY_WINDOW;
+        start.key.starts_with("CronJob/") || now.duration_since(last.time).abs() < FOLLOW_WINDOW;
     let follows = is_in_time && last.changes().any(|(_, image)| image.is_same(&start.image));
     let own = workload::of_key(&start.key);
     follows || (is_recent && last.changes().all(|(key, _)| workload::of_key(key) != own))
-}
-
-/// Whether a start rolls a recent update back or repeats it, as Flux and `helm --atomic` do.
-fn retries(last: &Update, key: &str, image: &ContainerImage, now: Timestamp) -> bool {
-    let is_in = |images| runs(images, key, image);
-    last.kind == UpdateKind::Update
-        && now.duration_since(last.time).abs() < RETRY_WINDOW
-        && (is_in(&last.before) || (is_in(&last.after) && last.failure.is_none()))
 }
 
 /// The file with the history of the volume at `path`.

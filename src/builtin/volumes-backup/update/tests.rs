@@ -4,7 +4,7 @@ use sampan_kubelet::updates::RunKind::{self, Adopted, First, Restart};
 use sampan_util::disk;
 use serde_json::json;
 
-use super::history::{ContainerStart, ImageHistory, Update};
+use super::history::{Attempt, ContainerStart, ImageHistory, Update};
 use super::undo::{ClaimHistory, UndoError, UndoPlan, UndoSubject, UpdateChoice};
 use super::workload::Images;
 use super::*;
@@ -105,7 +105,7 @@ fn an_undo_looks_past_a_rollback_of_the_images_alone() {
     let mut late = after(&[1, 2]);
     late.updates[0].time -= SignedDuration::from_hours(24);
     assert!(start(&mut late, APP, 1, "c", First));
-    for history in [after(&[1, 2]), after(&[1, 2, 1, 2, 1]), late] {
+    for history in [after(&[1, 2]), after(&[1, 2, 1]), late] {
         let plan = plan(&[&history], "web", UpdateChoice::Last)
             .unwrap()
             .unwrap();
@@ -250,19 +250,26 @@ fn app(version: u32) -> Images {
 fn retries_and_undos_displace_no_update() {
     let mut history = after(&[1, 2]);
     let first = history.updates[0].clone();
-    for (from, to, is_copied) in [(2, 1, false), (1, 2, false), (2, 3, true)] {
-        let begun = history.begin(&Update::new(app(from), app(to)));
-        assert_eq!(begun.is_some(), is_copied);
+    for (pod, version) in [1, 2].repeat(20).into_iter().enumerate() {
+        assert!(start(
+            &mut history,
+            APP,
+            version,
+            &format!("retry-{pod}"),
+            First
+        ));
     }
+    assert_eq!(history.updates.len(), 1 + KEEP_LAST);
     for version in [1, 2, 1, 2, 1, 2] {
-        let undo = history.begin(&Update::pending_undo(app(version))).unwrap();
+        let undo = history.complete(&Update::pending_undo(app(version)));
         history.push(undo);
         history.finish_undo();
     }
     assert_eq!(history.updates[0], first);
     let all = Vec::from_iter(history.updates.into_iter().map(|update| Snapshot {
-        run: update.id,
+        run: update.id.clone(),
         time: update.time,
+        update: Some(Box::new(update)),
         ..Snapshot::default()
     }));
     assert!(!is_expired(&all[0], &all, Timestamp::now(), Duration::MAX));
@@ -314,4 +321,54 @@ fn another_version_under_the_name_of_an_update_is_no_retry() {
     history.push(Update::new(named("web:old"), named("web")));
     assert!(!start(&mut history, APP, 2, "a", First));
     assert!(start(&mut history, APP, 3, "b", First));
+}
+
+fn chosen(history: &ImageHistory, choice: UpdateChoice) -> Update {
+    plan(&[history], "web", choice).unwrap().unwrap().updates["0"].clone()
+}
+
+#[test]
+fn an_undo_of_a_retry_keeps_the_writes_since_the_first_attempt() {
+    let mut rolling = after(&[1, 2]);
+    let again = ContainerStart {
+        key: APP.into(),
+        image: image(2),
+        pod: "again".into(),
+        run: First,
+    };
+    rolling.record_unseen_rollback(&again);
+    assert!(start(&mut rolling, APP, 2, "again", First));
+    assert_eq!(rolling.retried_from(&again), None);
+
+    for history in [after(&[1, 2, 1, 2]), rolling] {
+        let [first, _, retry] = &history.updates[..] else {
+            panic!("{history:?}")
+        };
+        assert_eq!(json!(retry)["attempt"], "repeat");
+        assert_eq!(chosen(&history, UpdateChoice::Last), *retry);
+        assert_eq!(
+            chosen(&history, UpdateChoice::Named(first.id.clone())),
+            *first
+        );
+    }
+}
+
+#[test]
+fn an_undo_returns_to_before_the_run_or_the_command_that_began_the_update() {
+    for key in ["Pod/web-run/app", APP] {
+        let mut history = after(&[1]);
+        history.push(history.complete(&Update::new(app(1), [(key.to_owned(), image(2))].into())));
+        let first = history.updates[0].clone();
+        for _ in 0..5 {
+            history.push(history.complete(&Update::new(app(1), app(2))));
+        }
+        let stored: Attempt = serde_json::from_value(json!({"continues": first.id})).unwrap();
+        assert_eq!(history.updates.last().unwrap().attempt, stored);
+
+        let plan = plan(&[&history], "web", UpdateChoice::Last)
+            .unwrap()
+            .unwrap();
+        assert_eq!(plan.updates["0"], first);
+        assert_eq!(plan.images[APP].to, image(1));
+    }
 }

@@ -6,7 +6,7 @@ use k8s_openapi::jiff::SignedDuration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::history::{ImageHistory, Update, UpdateKind, runs};
+use super::history::{Attempt, ImageHistory, Update, UpdateKind, runs};
 use super::workload::{self, Images};
 use super::{CLAIM_ANNOTATION, ContainerImage};
 
@@ -178,7 +178,7 @@ pub(crate) fn candidates<'a>(history: &'a ImageHistory, subject: &UndoSubject) -
             || own.any(|(_, old)| {
                 update
                     .changes()
-                    .any(|(key, new)| key.starts_with("Job/") && new.shares_repository(old))
+                    .any(|(key, new)| workload::runs_once(key) && new.shares_repository(old))
             })
     };
     let all = history.updates.iter().rev();
@@ -268,6 +268,13 @@ pub(crate) fn plan(
                 return Err(missing("its node has recorded none"));
             }
             continue;
+        };
+        let update = match (&update.attempt, choice) {
+            (Attempt::Continues(id), UpdateChoice::Last) => {
+                let first = history.updates.iter().find(|first| first.id == *id);
+                first.ok_or_else(|| missing(&format!("the new version had already run; --before {:.8} returns to a later snapshot", update.id)))?
+            }
+            _ => update,
         };
         if let Some(reason) = &update.failure {
             return Err(missing(reason));

@@ -19,6 +19,11 @@ pub fn of_key(key: &str) -> &str {
     key.rsplit_once('/').unwrap_or_default().0
 }
 
+/// Whether a key of [`Images`] is of a Job or a bare Pod, as migrations are.
+pub(crate) fn runs_once(key: &str) -> bool {
+    key.starts_with("Job/") || key.starts_with("Pod/")
+}
+
 /// The `KIND/NAME` of the workload that has made a Pod, a ReplicaSet or a Job, or else of the object itself.
 pub fn of(object: &Value) -> String {
     let is_made = ["Pod", "ReplicaSet", "Job"].contains(&object.text("kind"));

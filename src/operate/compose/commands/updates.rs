@@ -3,7 +3,7 @@
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::operator::UndoRequest;
+use sampan_volumes_backup::operator::{Protection, UndoRequest};
 use sampan_volumes_backup::update::ContainerImage;
 use sampan_volumes_backup::update::history::Update;
 use sampan_volumes_backup::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
@@ -60,6 +60,23 @@ pub(super) fn image_lines(images: &Images) -> String {
         .iter()
         .map(|(key, image)| format!("{key}={}\n", image.name));
     lines.collect()
+}
+
+fn describe(protection: Protection) -> &'static str {
+    match protection {
+        Protection::Whole => {
+            "there is a snapshot of the volumes; `sampan compose undo` returns to it"
+        }
+        Protection::LaterAttempt => {
+            "this version may have run on the data before; `sampan compose undo` shows the snapshots of then and of now"
+        }
+        Protection::Rollback => {
+            "only the images go back; `sampan compose undo` also brings back the data from before the update"
+        }
+        Protection::Unknown => {
+            "a node has confirmed no new snapshot, so `sampan compose undo` may return to an older one"
+        }
+    }
 }
 
 fn has_one_pod(workload: &Value) -> bool {
@@ -206,11 +223,13 @@ impl Session {
                 }
                 return Err(declined);
             }
-            self.commit_update(&marker).await?;
+            let mut protection = None;
             if failures.is_empty() {
-                self.note(
-                    "there is a snapshot of the volumes; `sampan compose undo` returns to it",
-                );
+                protection = Some(self.operator.protection(&update.volumes, &record.id).await);
+            }
+            self.commit_update(&marker).await?;
+            if let Some(protection) = protection {
+                self.note(describe(protection));
             }
             Ok(marker)
         }

@@ -8,28 +8,33 @@ use serde_json::Value;
 use super::UndoRequest;
 use super::sharing::Sharing;
 use super::workloads::is_top;
-use crate::update::history::UpdateKind;
+use crate::update::history::{Attempt, UpdateKind};
 use crate::update::undo::{ClaimHistory, UndoPlan, UndoSubject, candidates, is_redo};
 use crate::update::workload;
 
-/// A line for each change that `--before` can name, the newest first.
+/// A line for each change that `--before` can name, the newest first, except those that are `planned`.
 pub(super) fn choices(
     claims: &[ClaimHistory],
     subject: &UndoSubject,
-    older_than: Option<Timestamp>,
+    planned: Option<&UndoPlan>,
 ) -> Vec<String> {
     let mut lines = BTreeSet::new();
     for update in claims
         .iter()
         .flat_map(|claim| candidates(&claim.history, subject))
     {
-        if update.failure.is_some() || older_than.is_some_and(|limit| update.time >= limit) {
+        let mut planned = planned.iter().flat_map(|plan| plan.updates.values());
+        if update.failure.is_some() || planned.any(|chosen| chosen.id == update.id) {
             continue;
         }
         let kind = match update.kind {
             UpdateKind::Undo if is_redo(update, claims, subject) => "redo",
             UpdateKind::Undo => "undo",
-            _ => "update",
+            _ => match update.attempt {
+                Attempt::First => "update",
+                Attempt::Repeat => "retry of the update",
+                Attempt::Continues(_) => "rest of the update",
+            },
         };
         let line = format!(
             "--before {:.8} returns to {:.0}, before the {kind} {}.",
@@ -74,6 +79,9 @@ pub(super) fn render(
             "  claim {claim}: the snapshot of {:.0}, taken {age:#} ago",
             update.time
         ));
+        if !update.attempt.is_first() {
+            notes.insert("This snapshot is from after an earlier attempt at the update, which may have changed the data.".to_owned());
+        }
         if update.is_live {
             notes.insert(format!(
                 "The snapshot of {claim} is live, so its files may not fit together."
@@ -115,9 +123,8 @@ pub(super) fn render(
         }
     }
     lines.extend(notes);
-    let oldest = plan.updates.values().map(|update| update.time).min();
-    if oldest.is_some() {
-        lines.extend(choices(claims, &request.subject, oldest));
+    if !plan.updates.is_empty() {
+        lines.extend(choices(claims, &request.subject, Some(plan)));
     }
     lines.push("Continue?".to_owned());
     Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " "))).join("\n")

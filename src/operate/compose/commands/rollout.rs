@@ -67,6 +67,10 @@ impl Session {
                 }
             }
             if waiting.is_empty() && started.iter().all(StartedWorkload::is_done) {
+                // No service has changed, so the new image is that of `run`.
+                if let Some(update) = update {
+                    self.protect(update, None, options).await?;
+                }
                 return Ok(());
             }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, ListParams};
+use sampan_volumes_backup::update::workload::Images;
 use serde_json::{Value, json};
 
 use super::api::{Write, container_status, pod_spec};
@@ -19,6 +20,8 @@ use crate::plan::{ClaimSource, Plan, Workload};
 
 /// The label of the Pod and Secrets of a `run`. Its value is the name of the copied service.
 const ONE_OFF_LABEL: &str = "compose.sampan.io/one-off";
+/// Between the name of a service and the random end of its copy's.
+const COPY_INFIX: &str = "-run-";
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The arguments of `run`.
@@ -39,7 +42,11 @@ impl Session {
         options: &RunOptions,
         mut kubectl: Command,
     ) -> Result<i32> {
-        let name = format!("{}-run-{:08x}", options.exec.service, rand::random::<u32>());
+        let name = format!(
+            "{}{COPY_INFIX}{:08x}",
+            options.exec.service,
+            rand::random::<u32>()
+        );
         let project = with_copy(project, &name, options)?;
         let variables = project.services[&name].environment.keys();
         // Some shells drop the variables whose names they cannot use.
@@ -283,8 +290,15 @@ pub(super) fn set_apart(plan: &mut Plan, copy: Option<&str>) {
     }
 }
 
+/// The key in `images` of the service that a `run` has copied.
+pub(super) fn key_of_service<'a>(copy: &Workload, images: &'a Images) -> Option<&'a String> {
+    let (service, _) = copy.containers.first()?.service.rsplit_once(COPY_INFIX)?;
+    let container = format!("/{}", names::label(service));
+    images.keys().find(|key| key.ends_with(&container))
+}
+
 /// The Pod of a workload, whose input ends with that of its first client.
-fn pod(workload: &Workload, name: &str) -> Value {
+pub(super) fn pod(workload: &Workload, name: &str) -> Value {
     let metadata = workload.object.at("spec.template.metadata");
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod_spec(&workload.object)});
     pod["metadata"]["name"] = name.into();

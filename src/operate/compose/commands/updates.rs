@@ -15,7 +15,7 @@ use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::lifecycle::is_stopped;
 use super::update_marker::UpdateMarker;
-use super::{Session, StartOptions, UpOptions};
+use super::{Session, StartOptions, UpOptions, run};
 use crate::model::Project;
 use crate::plan::{IMAGES_ANNOTATION, Plan, Workload};
 
@@ -75,6 +75,17 @@ fn describe(protection: Protection) -> &'static str {
         }
         Protection::Unknown => {
             "a node has confirmed no new snapshot, so `sampan compose undo` may return to an older one"
+        }
+    }
+}
+
+/// Whether a container gets another version. One that is new does if the project has only other versions of its program.
+fn is_new_version(before: &Images, key: &str, new: &ContainerImage) -> bool {
+    match before.get(key) {
+        Some(old) => !old.is_same(new),
+        None => {
+            before.values().any(|old| old.shares_repository(new))
+                && before.values().all(|old| !old.is_same(new))
         }
     }
 }
@@ -141,15 +152,35 @@ impl Session {
         options: &UpOptions,
     ) -> Result<Option<PendingUpdate>> {
         let before = present_images(&survey.record, live);
-        let after = workload::images(plan.workloads.iter().map(|planned| &planned.object));
-        let is_update = after
+        let mut after = workload::images(plan.workloads.iter().map(|planned| &planned.object));
+        let mut is_update = after
             .iter()
-            .any(|(key, new)| before.get(key).is_some_and(|old| !old.is_same(new)));
+            .any(|(key, new)| is_new_version(&before, key, new));
+        if let Some(copy) = &plan.one_off {
+            let mut images = workload::images([&run::pod(copy, &copy.name)]);
+            images.retain(|key, new| {
+                is_new_version(
+                    &before,
+                    run::key_of_service(copy, &before).unwrap_or(key),
+                    new,
+                )
+            });
+            is_update |= !images.is_empty();
+            after.extend(images);
+        }
         // Only a node can tell the versions of an import apart, and it copies only the service's own volumes.
-        let reimported = Vec::from_iter(plan.workloads.iter().filter(|planned| {
+        let mut reimported = Vec::from_iter(plan.workloads.iter().filter(|planned| {
             counterpart(live, &planned.object).is_some_and(|present| {
                 image_ids(present) != image_ids(&planned.object)
                     && workload::images([present]) == workload::images([&planned.object])
+            })
+        }));
+        reimported.extend(plan.one_off.iter().filter(|copy| {
+            let names = |object| Vec::from_iter(workload::images([object]).into_values());
+            live.iter().any(|present| {
+                is_workload(present)
+                    && names(present) == names(&copy.object)
+                    && image_ids(present) != image_ids(&copy.object)
             })
         }));
         let bound = survey
@@ -336,7 +367,10 @@ impl Session {
                 revert.from.name,
                 revert.from.id
             ));
-            images.insert(key.clone(), ContainerImage::named(&revert.reference()));
+            // The Pod of a `run` is no service.
+            if !key.starts_with("Pod/") {
+                images.insert(key.clone(), ContainerImage::named(&revert.reference()));
+            }
         }
         let text = Vec::from_iter(lines).join("\n");
         self.annotate("Namespace", &self.namespace, UNDONE, Some(&text))

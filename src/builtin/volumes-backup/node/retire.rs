@@ -24,7 +24,9 @@ impl TaskRun<'_> {
 
         // It would be outdated if the volume came back.
         self.guard()
-            .edit(&path, |history| *history = Default::default())
+            .edit(&volume.claim, &path, |history| {
+                *history = Default::default()
+            })
             .await?;
         let replaced = blocking(move || match volume.replicated() {
             Some(_) => Directory::new(&name, &path).move_aside(),

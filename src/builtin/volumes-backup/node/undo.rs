@@ -28,7 +28,7 @@ impl TaskRun<'_> {
         let volume = self.own_volume(name).await?;
         let history = self
             .guard()
-            .edit(&volume.path, |history| history.clone())
+            .edit(&volume.claim, &volume.path, |history| history.clone())
             .await?;
         Ok(Outcome {
             history: Some(history),
@@ -63,7 +63,9 @@ impl TaskRun<'_> {
             for (volume, _) in volumes {
                 let id = update.id.clone();
                 guard
-                    .edit(&volume.path, move |history| history.withdraw(&id))
+                    .edit(&volume.claim, &volume.path, move |history| {
+                        history.withdraw(&id)
+                    })
                     .await?;
             }
             for copy in self.worker.local_copies().await? {
@@ -139,7 +141,7 @@ impl TaskRun<'_> {
         let fill = move |directory: Directory| directory.install(&id, &node);
         let outcome = self.install_whole(destination, None, fill).await?;
         self.guard()
-            .edit(&volume.path, ImageHistory::finish_undo)
+            .edit(&volume.claim, &volume.path, ImageHistory::finish_undo)
             .await?;
         Ok(outcome)
     }

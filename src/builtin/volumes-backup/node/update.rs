@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
 use sampan_api::link::Link;
-use sampan_client::{Client, ListParams, Recorder};
+use sampan_client::{Client, ListParams, ObjectKey, Recorder};
 use sampan_config::Settings;
 use sampan_kubelet::pod;
 use sampan_kubelet::updates::{ContainerImage, ImageUse, UpdateHook};
@@ -92,12 +92,14 @@ impl UpdateGuard {
 
     pub(super) async fn edit<T: Send + 'static>(
         &self,
+        claim: &ObjectKey,
         path: &Path,
         change: impl FnOnce(&mut ImageHistory) -> T + Send + 'static,
     ) -> anyhow::Result<T> {
         let agent_dir = self.settings.agent_dir();
+        let claim = claim.clone();
         let path = path.to_owned();
-        blocking(move || Ok(history::edit(&agent_dir, &path, change)?)).await
+        blocking(move || Ok(history::edit(&agent_dir, &claim, &path, change)?)).await
     }
 
     async fn before_start(&self, image_use: &ImageUse) -> anyhow::Result<()> {
@@ -111,14 +113,16 @@ impl UpdateGuard {
             run: image_use.run,
         };
         self.detect_retry(image_use, &start).await?;
-        let claims = self.updated_by(&start, image_use.claims.clone()).await?;
+        let claims = self
+            .updated_by(namespace, &start, image_use.claims.clone())
+            .await?;
         if claims.is_empty() {
             return Ok(());
         }
 
         // Another Pod may be taking the snapshot of this very update. Without the lock, no time is left for a copy.
         let _lock = timeout_at(deadline.into(), lock_namespace(namespace)).await;
-        let claims = self.updated_by(&start, claims).await?;
+        let claims = self.updated_by(namespace, &start, claims).await?;
         let update = Update {
             pod: start.pod,
             ..Update::new(Images::new(), Images::from([(start.key, start.image)]))
@@ -144,7 +148,7 @@ impl UpdateGuard {
                 failure: Some(failure),
                 ..update.clone()
             };
-            self.edit(&path, move |history| {
+            self.edit(&ObjectKey::new(namespace, &claim), &path, move |history| {
                 history.push(history.complete(&failed))
             })
             .await?;
@@ -161,16 +165,19 @@ impl UpdateGuard {
         start: &ContainerStart,
     ) -> anyhow::Result<()> {
         for (claim, path) in &image_use.claims {
+            let key = ObjectKey::new(pod::namespace(&image_use.pod), claim);
             let suspect = start.clone();
             let old = self
-                .edit(path, move |history| history.retried_from(&suspect))
+                .edit(&key, path, move |history| history.retried_from(&suspect))
                 .await?;
             if let Some(old) = old
                 && self.peers_run_only(&old, image_use, claim).await
             {
                 let start = start.clone();
-                self.edit(path, move |history| history.record_unseen_rollback(&start))
-                    .await?;
+                self.edit(&key, path, move |history| {
+                    history.record_unseen_rollback(&start)
+                })
+                .await?;
             }
         }
         Ok(())
@@ -215,6 +222,7 @@ impl UpdateGuard {
     /// The claims for which this start begins an update. It is recorded for the others.
     async fn updated_by(
         &self,
+        namespace: &str,
         start: &ContainerStart,
         claims: Vec<(String, PathBuf)>,
     ) -> anyhow::Result<Vec<(String, PathBuf)>> {
@@ -222,7 +230,7 @@ impl UpdateGuard {
         for (claim, path) in claims {
             let start = start.clone();
             if !self
-                .edit(&path, move |history| {
+                .edit(&ObjectKey::new(namespace, &claim), &path, move |history| {
                     history.admit(&start, Timestamp::now())
                 })
                 .await?
@@ -267,7 +275,9 @@ impl UpdateGuard {
         for (volume, upload) in volumes {
             let update = update.clone();
             let update = self
-                .edit(&volume.path, move |history| history.complete(&update))
+                .edit(&volume.claim, &volume.path, move |history| {
+                    history.complete(&update)
+                })
                 .await?;
             sources.push(CopySource {
                 volume,
@@ -305,8 +315,10 @@ impl UpdateGuard {
                     update.failure = Some(format!("{error:#}"));
                 }
             }
-            self.edit(&volume.path, move |history| history.push(update))
-                .await?;
+            self.edit(&volume.claim, &volume.path, move |history| {
+                history.push(update)
+            })
+            .await?;
         }
         if first.update.kind == UpdateKind::Update {
             self.announce(&update.after, &first, &failures);

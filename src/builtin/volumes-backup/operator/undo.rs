@@ -17,6 +17,8 @@ use serde_json::Value;
 use super::hold::Hold;
 use super::{Operator, RestoredVolume, destination};
 use crate::Volume;
+use crate::repository::blocking;
+use crate::repository::snapshot::Consistency;
 use crate::task::Action;
 use crate::update::has_opted_out;
 use crate::update::history::Update;
@@ -105,6 +107,23 @@ impl Operator {
             histories.push(known);
         }
         let live = workload::images(objects.iter().filter(|object| workloads::is_top(object)));
+        let is_unknown = |claim: &ClaimHistory| {
+            let mut updates = claim.history.updates.iter();
+            !claim.has_opted_out
+                && !updates.any(|update| match choice {
+                    UpdateChoice::Named(id) => update.id.starts_with(id),
+                    _ => true,
+                })
+        };
+        if histories.iter().any(is_unknown)
+            && let Err(error) = self
+                .recover_histories(&mut histories, &volumes, &live)
+                .await
+        {
+            self.console.note(&format!(
+                "warning: the repository was not searched for updates: {error:#}"
+            ));
+        }
         let Some(mut plan) =
             undo::plan(&histories, &live, subject, choice).context("nothing was changed")?
         else {
@@ -130,6 +149,42 @@ impl Operator {
             is_resumed,
             hold,
         }))
+    }
+
+    /// Completes the histories from the repository. A node that was replaced has none.
+    async fn recover_histories(
+        &self,
+        histories: &mut [ClaimHistory],
+        volumes: &[Volume],
+        live: &workload::Images,
+    ) -> anyhow::Result<()> {
+        self.phase("listing the snapshots");
+        let restic = self.restic().await?;
+        let cluster = restic.repository.cluster.clone();
+        let snapshots = blocking(move || restic.list()).await?.before_updates;
+
+        for known in histories {
+            let Some(volume) = volumes
+                .iter()
+                .find(|volume| volume.claim.name == known.claim)
+            else {
+                continue;
+            };
+            let own = snapshots.iter().filter(|snapshot| {
+                snapshot.volume == volume.name
+                    && !snapshot.is_foreign(&cluster)
+                    && (!volume.is_static
+                        || volume.object.metadata.uid.as_ref() == Some(&snapshot.static_uid))
+            });
+            let updates = own.filter_map(|snapshot| {
+                Some(Update {
+                    is_live: snapshot.consistency == Consistency::Live,
+                    ..*snapshot.update.clone()?
+                })
+            });
+            known.history.recover(updates.collect(), live);
+        }
+        Ok(())
     }
 
     async fn claims_of_subject(

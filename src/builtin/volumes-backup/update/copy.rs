@@ -22,7 +22,7 @@ use crate::repository::snapshot::{Consistency, Snapshot};
 use crate::stage::entry::{Activity, unless_gone};
 use crate::stage::{self, Pass, Stage};
 use crate::static_volume::excludes::Excludes;
-use crate::{DATA, Volume, capture};
+use crate::{DATA, Volume, WORK_DIRECTORY, capture};
 
 /// In the agent directory.
 const RECORDS: &str = "update-copies";
@@ -67,8 +67,19 @@ impl LocalCopy {
             })
         };
         let mut copies: Vec<Self> = files.iter().filter_map(read).collect();
+        let storage = agent_dir.with_file_name("storage").canonicalize();
         for copy in &mut copies {
             copy.snapshot.update.clone_from(&copy.update);
+            // The data directory may have moved, with the copies in it.
+            let name = copy.directory.file_name().unwrap_or_default();
+            let moved = storage
+                .as_ref()
+                .map(|storage| storage.join(WORK_DIRECTORY).join(name));
+            if let Ok(moved) = moved
+                && matches!(disk::exists(&moved), Ok(true))
+            {
+                copy.directory = moved;
+            }
         }
         Ok(copies)
     }

@@ -3,21 +3,19 @@
 //! The record is a file on the volume's node, so a start needs no server. That of a replicated volume lies on the replicated file
 //! system, and follows a failover.
 
-use std::fs::File;
-use std::io;
-use std::path::{Path, PathBuf};
+mod file;
+
+use std::path::PathBuf;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_kubelet::updates::RunKind;
-use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
+use super::undo::is_named;
 use super::workload::{self, Images};
-use super::{ContainerImage, KEEP_FOR, KEEP_LAST, RetentionClass, UNDO_SUFFIX};
-use crate::WORK_DIRECTORY;
+use super::{ContainerImage, KEEP_LAST, RetentionClass, UNDO_SUFFIX};
+pub(crate) use file::{edit, remove_orphans};
 
-/// In the agent directory.
-const DIRECTORY: &str = "volume-images";
 pub(super) const FORMAT: u64 = 1;
 /// Workloads that share a volume and change within this time are one update, as after `helm upgrade`.
 const JOIN_WINDOW: SignedDuration = SignedDuration::from_mins(10);
@@ -337,6 +335,37 @@ impl ImageHistory {
         self.updates.push(update);
     }
 
+    /// Adds the earlier updates that only their snapshots know of, as on a machine that replaces the one which took them.
+    /// `live` are the images that the workloads name.
+    pub(crate) fn recover(&mut self, mut uploaded: Vec<Update>, live: &Images) {
+        uploaded.sort_by_key(|update| update.time);
+        uploaded.dedup_by(|later, earlier| later.id == earlier.id);
+        if let Some(oldest) = self.updates.first() {
+            uploaded.retain(|update| update.time < oldest.time);
+        } else {
+            // The others were withdrawn, or came after the backup that the cluster was restored from.
+            let is_in_force = |update: &Update| {
+                update.changes().any(|(key, new)| {
+                    live.get(key)
+                        .is_some_and(|named| is_named(new, &named.name))
+                })
+            };
+            uploaded.truncate(
+                uploaded
+                    .iter()
+                    .rposition(is_in_force)
+                    .map_or(0, |last| last + 1),
+            );
+        }
+
+        for update in &mut uploaded {
+            if update.kind == UpdateKind::PendingUndo {
+                update.kind = UpdateKind::Undo;
+            }
+        }
+        self.updates.splice(..0, uploaded);
+    }
+
     /// Forgets an update that never ran.
     pub(crate) fn withdraw(&mut self, id: &str) {
         // The next start of the old version has passed for its rollback.
@@ -381,67 +410,4 @@ fn continues(last: &Update, start: &ContainerStart, now: Timestamp) -> bool {
     let follows = is_in_time && last.changes().any(|(_, image)| image.is_same(&start.image));
     let own = workload::of_key(&start.key);
     follows || (is_recent && last.changes().all(|(key, _)| workload::of_key(key) != own))
-}
-
-/// The file with the history of the volume at `path`.
-fn file(agent_dir: &Path, path: &Path) -> PathBuf {
-    if sampan_replication::host::volume_at(path).is_some() {
-        return path.with_file_name(WORK_DIRECTORY).join("images.json");
-    }
-    let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let digest = crate::repository::sha256(&real.to_string_lossy());
-    agent_dir.join(DIRECTORY).join(format!("{digest:.32}.json"))
-}
-
-/// Reads a volume's history, and writes it if `change` has changed it. Blocking.
-pub(crate) fn edit<T>(
-    agent_dir: &Path,
-    path: &Path,
-    change: impl FnOnce(&mut ImageHistory) -> T,
-) -> io::Result<T> {
-    let file = file(agent_dir, path);
-    let directory = file.with_file_name("");
-    disk::create_dir(&directory, disk::PRIVATE_DIRECTORY)?;
-    let lock = File::open(directory)?;
-    rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
-
-    let outdated = file.with_extension("outdated");
-    let stored: ImageHistory = match disk::read_record(&file, FORMAT) {
-        Err(error @ disk::Error::Damaged { .. }) => {
-            tracing::warn!(%error, "a volume's earlier updates can no longer be undone");
-            ImageHistory::default()
-        }
-        Ok(None) => ImageHistory {
-            images: Images::new(),
-            ..disk::read_record(&outdated, FORMAT)?.unwrap_or_default()
-        },
-        read => read?.unwrap_or_default(),
-    };
-    let mut history = stored.clone();
-    let result = change(&mut history);
-    if history != stored {
-        history.format = FORMAT;
-        history.path = path.to_owned();
-        // If this fails, only the updates stay valid: by the images, the next restart would pass migrated data off as that of the old version.
-        disk::write(&file, disk::PRIVATE, &serde_json::to_vec(&history)?[..])
-            .inspect_err(|_| drop(std::fs::rename(&file, &outdated)))?;
-        disk::remove(&outdated)?;
-    }
-    Ok(result)
-}
-
-/// Removes the old histories of directories that are gone. Blocking.
-pub(crate) fn remove_orphans(agent_dir: &Path) -> io::Result<()> {
-    for file in disk::list(&agent_dir.join(DIRECTORY))?.unwrap_or_default() {
-        let age = disk::metadata(&file)?.and_then(|found| found.modified().ok()?.elapsed().ok());
-        if age > Some(KEEP_FOR.unsigned_abs())
-            && let Ok(Some(ImageHistory { path, .. })) = disk::read_record(&file, FORMAT)
-            && sampan_util::fstab::check_volume(&path).is_ok()
-            && crate::deadline::stat(&path)
-                .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        {
-            disk::remove(&file)?;
-        }
-    }
-    Ok(())
 }

@@ -372,3 +372,18 @@ fn an_undo_returns_to_before_the_run_or_the_command_that_began_the_update() {
         assert_eq!(plan.images[APP].to, image(1));
     }
 }
+
+#[test]
+fn a_new_machine_learns_only_the_updates_that_the_cluster_has_had() {
+    let uploaded = after(&[1, 2, 3]).updates;
+    for version in [1, 2, 3] {
+        let mut history = after(&[version]);
+        let live = [(
+            APP.to_owned(),
+            ContainerImage::named(&image(version).pinned()),
+        )]
+        .into();
+        history.recover(uploaded.clone(), &live);
+        assert_eq!(history.updates, uploaded[..version as usize - 1]);
+    }
+}

@@ -286,7 +286,7 @@ pub(crate) fn plan(
 }
 
 /// Whether a manifest that has `name` may mean this version.
-fn is_named(image: &ContainerImage, name: &str) -> bool {
+pub(super) fn is_named(image: &ContainerImage, name: &str) -> bool {
     image.is_same(&ContainerImage::named(name)) || image.id == name
 }
 

@@ -135,7 +135,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             if let Some(confirmed) = operator.confirm_undo(&request).await? {
                 let summary = request.choice.summary(&confirmed.plan);
                 let restored = operator.undo(&request, confirmed).await?;
-                operator.snapshot_restored(&restored).await;
+                operator.back_up_undone(&restored).await;
                 terminal.clear();
                 print::say(summary);
             }

@@ -13,7 +13,9 @@ use serde_json::json;
 
 use super::{SETTLE, wake_at};
 use crate::Volume;
-use crate::repository::config::{ClusterJob, Config, Policy, SCHEDULE, Status, VOLUMES};
+use crate::repository::config::{
+    BACKUP_REQUEST, ClusterJob, Config, Policy, SCHEDULE, SERVED_REQUEST, Status, VOLUMES,
+};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, cluster, maintenance, offsite, setup, sha256};
@@ -126,6 +128,7 @@ impl Jobs {
             Arc::clone(&self.store),
         );
         let policy = config.settings();
+        let request = config.text(BACKUP_REQUEST).to_owned();
         let schedule = settings.backups.schedule.clone();
         self.last = Some(LastRun {
             job,
@@ -143,7 +146,11 @@ impl Jobs {
                     return Ok(());
                 }
                 Ok(()) if job == ClusterJob::Backup => {
-                    Config::write(&client, json!({VOLUMES: digest, SCHEDULE: schedule})).await?
+                    Config::write(
+                        &client,
+                        json!({VOLUMES: digest, SCHEDULE: schedule, SERVED_REQUEST: request}),
+                    )
+                    .await?
                 }
                 Ok(()) => {}
                 Err(error) => tracing::error!("{} failed: {error:#}", job.description()),
@@ -179,6 +186,7 @@ impl Jobs {
             ClusterJob::Backup
                 if status.failures == 0
                     && (status.last_attempt.is_none()
+                        || config.text(BACKUP_REQUEST) != config.text(SERVED_REQUEST)
                         || config.text(VOLUMES) != digest(volumes)) =>
             {
                 return Some(now);

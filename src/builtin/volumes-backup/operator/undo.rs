@@ -3,6 +3,7 @@
 //! The volumes are held from before their data changes until no Pod of the new version is left, so neither version ever starts on
 //! the other's data.
 
+mod backup;
 mod images;
 mod question;
 mod sharing;
@@ -233,7 +234,7 @@ impl Operator {
         Ok(claims)
     }
 
-    /// Brings back the data and the images, and lets the Pods start. The caller then takes [a snapshot](Self::snapshot_restored).
+    /// Brings back the data and the images, and lets the Pods start. The caller then takes [new backups](Self::back_up_undone).
     pub async fn undo(
         &self,
         request: &UndoRequest,

@@ -23,6 +23,10 @@ pub(crate) const LAST_POLICY: &str = "last-policy";
 pub(crate) const SET_UP: &str = "set-up";
 /// A digest of the volumes that the cluster's last backup knew.
 pub(crate) const VOLUMES: &str = "volumes";
+/// A random ID, by which a command asks the leader to back the cluster up now.
+pub(crate) const BACKUP_REQUEST: &str = "backup-request";
+/// The request as it was when the cluster's last good backup began.
+pub(crate) const SERVED_REQUEST: &str = "served-request";
 /// The cron schedule as of the cluster's last backup, by which the list of problems tells that one is overdue.
 pub(crate) const SCHEDULE: &str = "schedule";
 /// The part of the data that the last partial check found intact.

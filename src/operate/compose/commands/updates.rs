@@ -342,7 +342,7 @@ impl Session {
         if starts_all || !live.is_empty() {
             started = self.start_services(project, &options).await;
         }
-        self.operator.snapshot_restored(&restored).await;
+        self.operator.back_up_undone(&restored).await;
         started?;
         Ok(vec![summary])
     }

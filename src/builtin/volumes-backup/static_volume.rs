@@ -18,8 +18,8 @@ use crate::stage::entry::{Entry, check_depth, unless_gone};
 use crate::{DATA, WORK_DIRECTORY};
 use excludes::Excludes;
 
-/// Checks, while no Pod runs, that renames can exchange the content.
-pub(crate) fn prepare_restore(root: &Path, excludes: &Excludes) -> anyhow::Result<()> {
+/// Fails if a mount point keeps renames from exchanging the content.
+pub(crate) fn check_mounts(root: &Path, excludes: &Excludes) -> anyhow::Result<()> {
     for mount in sampan_util::mountinfo::read()? {
         let inside = mount
             .mount_point
@@ -32,6 +32,12 @@ pub(crate) fn prepare_restore(root: &Path, excludes: &Excludes) -> anyhow::Resul
             mount.mount_point.display()
         );
     }
+    Ok(())
+}
+
+/// Checks, while no Pod runs, that renames can exchange the content.
+pub(crate) fn prepare_restore(root: &Path, excludes: &Excludes) -> anyhow::Result<()> {
+    check_mounts(root, excludes)?;
     let work = root.join(WORK_DIRECTORY);
     anyhow::ensure!(
         !disk::entry(&work)?.is_some_and(|entry| entry.is_symlink()),

@@ -13,9 +13,10 @@ pub mod workload;
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::nodes::annotation;
+use sampan_client::{ObjectKey, Recorder};
 pub use sampan_kubelet::updates::ContainerImage;
 
 use crate::Volume;
@@ -60,6 +61,22 @@ pub(crate) fn has_opted_out(claim: &PersistentVolumeClaim) -> bool {
     let value = annotation(&claim.metadata, CLAIM_ANNOTATION).unwrap_or_default();
     ["false", "no", "off", "0"].contains(&value.trim().to_ascii_lowercase().as_str())
         || Frequency::of(claim).0 == Frequency::Never
+}
+
+/// Records the event on a claim by which `sampan status` shows an update without a snapshot.
+pub(crate) fn warn_unprotected(recorder: &Recorder, claim: &ObjectKey, reason: &str) {
+    let about = ObjectReference {
+        kind: Some("PersistentVolumeClaim".to_owned()),
+        name: Some(claim.name.clone()),
+        namespace: Some(claim.namespace.clone()),
+        ..ObjectReference::default()
+    };
+    recorder.record(
+        about,
+        true,
+        UNPROTECTED,
+        format!("an update cannot be undone: {reason}"),
+    );
 }
 
 /// The value that [`PAUSE_ANNOTATION`] should have on the claim's volume.

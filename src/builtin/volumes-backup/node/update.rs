@@ -20,10 +20,12 @@ use super::update_upload::COPIES_CHANGED;
 use crate::repository::blocking;
 use crate::repository::control::Control;
 use crate::repository::snapshot::Consistency;
+use crate::static_volume::check_mounts;
+use crate::static_volume::excludes::Excludes;
 use crate::update::copy::{CopyRun, CopySource, TOO_SLOW, Upload};
 use crate::update::history::{self, ContainerStart, ImageHistory, Update, UpdateKind};
 use crate::update::workload::{self, Images};
-use crate::update::{CLAIM_ANNOTATION, PROTECTED, UNPROTECTED, max_pause};
+use crate::update::{CLAIM_ANNOTATION, PROTECTED, UNPROTECTED, max_pause, warn_unprotected};
 use crate::{Volume, claims_in_use, stage, uses_any};
 
 /// How long a new image waits at most, and how much of that the copy may take.
@@ -139,6 +141,11 @@ impl UpdateGuard {
                 Err(error) => {
                     let message =
                         format!("claim {claim} gets no snapshot before the update: {error:#}");
+                    warn_unprotected(
+                        &self.recorder(),
+                        &ObjectKey::new(namespace, &claim),
+                        &message,
+                    );
                     self.recorder()
                         .warning(&*image_use.pod, UNPROTECTED, message);
                     format!("{error:#}")
@@ -307,14 +314,21 @@ impl UpdateGuard {
         {
             match copied.as_ref().and_then(|results| results[index].as_ref()) {
                 Ok(consistency) => update.is_live = *consistency == Consistency::Live,
-                Err(error) => {
-                    failures.push(format!(
-                        "claim {} has no snapshot: {error:#}",
-                        volume.claim.name
-                    ));
-                    update.failure = Some(format!("{error:#}"));
-                }
+                Err(error) => update.failure = Some(format!("{error:#}")),
             }
+            let claim = &volume.claim.name;
+            let failure = match &update.failure {
+                Some(reason) => Some(format!("claim {claim} has no snapshot: {reason}")),
+                None => self.check_can_undo(&volume).await.err().map(|error| {
+                    format!("an undo cannot put the snapshot of claim {claim} in place: {error:#}")
+                }),
+            };
+            if let Some(failure) = &failure
+                && update.kind == UpdateKind::Update
+            {
+                warn_unprotected(&self.recorder(), &volume.claim, failure);
+            }
+            failures.extend(failure);
             self.edit(&volume.claim, &volume.path, move |history| {
                 history.push(update)
             })
@@ -324,6 +338,21 @@ impl UpdateGuard {
             self.announce(&update.after, &first, &failures);
         }
         Ok(failures)
+    }
+
+    async fn check_can_undo(&self, volume: &Volume) -> anyhow::Result<()> {
+        if !volume.is_static {
+            return Ok(());
+        }
+        let volume = volume.clone();
+        let settings = self.settings.clone();
+        blocking(move || {
+            let root = volume.path.canonicalize()?;
+            // The whole list of excludes takes a search of the volume, so it is made only for a mount point.
+            check_mounts(&root, &Excludes::default())
+                .or_else(|_| check_mounts(&root, &Excludes::of(&volume, &settings, None)?))
+        })
+        .await
     }
 
     async fn copy(

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use sampan_client::ObjectKey;
+use sampan_client::{ObjectKey, Recorder};
 
 use super::Operator;
 use crate::Volume;
 use crate::task::Action;
 use crate::update::history::{ImageHistory, Update, UpdateKind};
-use crate::update::{has_opted_out, max_pause};
+use crate::update::{has_opted_out, max_pause, warn_unprotected};
 
 /// A node gives up after a minute, unless another command's task comes first.
 const TIMEOUT: Duration = Duration::from_secs(70);
@@ -92,6 +92,22 @@ impl Operator {
             });
         }
         weakest
+    }
+
+    /// Has `sampan status` show an update that goes on although some of these claims have no snapshot. Opt-outs get no warning.
+    pub async fn report_unprotected(&self, claims: &[ObjectKey], reasons: &[String]) {
+        let recorder = Recorder::new(self.client.clone(), "volume-backup", "");
+        for claim in claims.iter().filter(|_| !reasons.is_empty()) {
+            if self
+                .volume_of(claim)
+                .await
+                .is_ok_and(|volume| max_pause(&volume).is_some())
+            {
+                warn_unprotected(&recorder, claim, &reasons.join("; "));
+                // One problem is enough for one update.
+                return;
+            }
+        }
     }
 
     /// Takes back [`Self::protect`] for the update of this ID, which has not run. Returns whether all nodes have done so.

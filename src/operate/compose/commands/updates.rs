@@ -203,6 +203,9 @@ impl Session {
             }
         }
         self.confirm_unprotected(&obstacles, options).await?;
+        if !options.dry_run {
+            self.operator.report_unprotected(&claims, &obstacles).await;
+        }
         Ok((is_update && !volumes.is_empty()).then_some(PendingUpdate {
             volumes,
             before,
@@ -259,6 +262,8 @@ impl Session {
                 protection = Some(self.operator.protection(&update.volumes, &record.id).await);
             }
             self.commit_update(&marker).await?;
+            let claims = Vec::from_iter(update.volumes.iter().map(|volume| volume.claim.clone()));
+            self.operator.report_unprotected(&claims, &failures).await;
             if let Some(protection) = protection {
                 self.note(describe(protection));
             }

@@ -27,6 +27,7 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Storage, not_expanded),
     (Layer::Storage, unmountable),
     (Layer::Storage, super::backup::of_claim),
+    (Layer::Storage, super::update::unprotected),
 ];
 
 /// What keeps a claim from its volume, whichever Pod uses it.

@@ -5,10 +5,32 @@ use serde_json::Value;
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::problems::Problem;
-use crate::reader::Reader;
+use crate::reader::{Outcome, Reader};
+use crate::report::{Finding, Layer};
 
 const PROTECTED: &str = "UpdateSnapshotTaken";
 const UNPROTECTED: &str = "UpdateSnapshotFailed";
+
+/// An update that has gone on without a snapshot of this claim, even if the app works.
+pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {
+    let events = reader.events_with(("reason", UNPROTECTED), claim.namespace());
+    let own = events.iter().filter(|event| {
+        event.text("involvedObject.kind") == "PersistentVolumeClaim"
+            && event.text("involvedObject.name") == claim.name()
+    });
+    Ok(own.max_by_key(|event| event_time(event)).map(|event| {
+        let message = event.text("message").replace(char::is_control, " ");
+        let cause = format!("In namespace {}, {message}", claim.namespace());
+        let finding = Finding::new(
+            Layer::Storage,
+            cause,
+            super::backup::command("snapshots", claim),
+        );
+        finding
+            .keyed(format!("backup/update/{}", claim.namespace()))
+            .warning()
+    }))
+}
 
 /// Adds the update to a problem whose cause lies in `app`, and the undo if that has its snapshot.
 pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem: &mut Problem) {

@@ -115,3 +115,18 @@ async fn a_volume_that_is_behind_its_backups_has_a_command_for_either_choice() {
         assert!(finding.cause.contains(keep) || next == keep, "{finding:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_update_without_a_snapshot_is_a_problem_although_the_app_works() {
+    let claim = json!({"kind": "PersistentVolumeClaim", "name": "data"});
+    let event =
+        json!({"reason": "UpdateSnapshotFailed", "message": "no space", "involvedObject": claim});
+    let world = bound(with_copies(&[])).with(Kind::Event, "update", event);
+    let problems = world.overview(true).await.list.problems;
+    assert!(
+        problems
+            .iter()
+            .any(|problem| problem.cause.contains("no space")),
+        "{problems:?}"
+    );
+}

@@ -7,6 +7,7 @@ mod moving;
 mod oracle;
 mod project;
 mod round_trip;
+mod sharing;
 
 use std::fs::File;
 

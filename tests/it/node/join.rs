@@ -790,7 +790,7 @@ fn keys_are_private() {
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            let holds_key = text.windows(12).any(|part| part == b"PRIVATE KEY-");
+            let holds_key = String::from_utf8_lossy(&text).contains("PRIVATE KEY-");
             if kind.is_file()
                 && (holds_key
                     || name.contains("token")

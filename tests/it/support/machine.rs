@@ -154,6 +154,8 @@ impl Machine {
         let kubectl = tools().join("bin/kubectl").display().to_string();
         let mut command = self.command(&kubectl);
         command
+            .env("GOGC", "800")
+            .env("GOMAXPROCS", "1")
             .env("KUBECONFIG", kubeconfig)
             .env("HOME", "/var/lib")
             .args(arguments.split_whitespace());
@@ -231,6 +233,7 @@ impl Drop for Machine {
 /// Lines of one that the other has not.
 pub fn difference(before: &[String], after: &[String]) -> Vec<String> {
     let only = |sign: char, these: &[String], those: &[String]| {
+        let those = std::collections::BTreeSet::from_iter(those);
         let missing = these.iter().filter(|line| !those.contains(line));
         missing
             .map(|line| format!("{sign}{line}"))

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, ListParams};
+use sampan_volumes_backup::update::ContainerImage;
 use sampan_volumes_backup::update::workload::Images;
 use serde_json::{Value, json};
 
@@ -20,8 +21,6 @@ use crate::plan::{ClaimSource, Plan, Workload};
 
 /// The label of the Pod and Secrets of a `run`. Its value is the name of the copied service.
 const ONE_OFF_LABEL: &str = "compose.sampan.io/one-off";
-/// Between the name of a service and the random end of its copy's.
-const COPY_INFIX: &str = "-run-";
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The arguments of `run`.
@@ -42,11 +41,7 @@ impl Session {
         options: &RunOptions,
         mut kubectl: Command,
     ) -> Result<i32> {
-        let name = format!(
-            "{}{COPY_INFIX}{:08x}",
-            options.exec.service,
-            rand::random::<u32>()
-        );
+        let name = format!("{}-run-{:08x}", options.exec.service, rand::random::<u32>());
         let project = with_copy(project, &name, options)?;
         let variables = project.services[&name].environment.keys();
         // Some shells drop the variables whose names they cannot use.
@@ -290,11 +285,25 @@ pub(super) fn set_apart(plan: &mut Plan, copy: Option<&str>) {
     }
 }
 
-/// The key in `images` of the service that a `run` has copied.
-pub(super) fn key_of_service<'a>(copy: &Workload, images: &'a Images) -> Option<&'a String> {
-    let (service, _) = copy.containers.first()?.service.rsplit_once(COPY_INFIX)?;
-    let container = format!("/{}", names::label(service));
-    images.keys().find(|key| key.ends_with(&container))
+/// What the services run now that the file gives the same image as the copy. A tool that only ever runs this way has none.
+pub(super) fn deployed_versions<'a>(
+    project: &Project,
+    copy: &Workload,
+    images: &'a Images,
+) -> Vec<&'a ContainerImage> {
+    let own = copy
+        .containers
+        .first()
+        .and_then(|container| project.services.get(&container.service));
+    let alike = project
+        .services
+        .iter()
+        .filter(|(_, service)| own.is_some_and(|own| own.image == service.image));
+    let containers = Vec::from_iter(alike.map(|(name, _)| format!("/{}", names::label(name))));
+    let deployed = images
+        .iter()
+        .filter(|(key, _)| containers.iter().any(|name| key.ends_with(name)));
+    deployed.map(|(_, image)| image).collect()
 }
 
 /// The Pod of a workload, whose input ends with that of its first client.

@@ -104,7 +104,9 @@ impl Session {
         self.confirm_routes(&mut plan, &survey.record, &live, options)
             .await;
         let steps = self.check(project, &plan, &survey, &live, options).await?;
-        let update = self.plan_update(&plan, &survey, &live, options).await?;
+        let update = self
+            .plan_update(project, &plan, &survey, &live, options)
+            .await?;
         if options.dry_run {
             return Ok((steps.describe(), None));
         }

@@ -146,6 +146,7 @@ impl Session {
     /// `None` unless an image changes and a volume gets a snapshot. Reports what cannot be protected, and asks on a terminal.
     pub(super) async fn plan_update(
         &self,
+        project: &Project,
         plan: &Plan,
         survey: &Survey,
         live: &[Value],
@@ -158,12 +159,9 @@ impl Session {
             .any(|(key, new)| is_new_version(&before, key, new));
         if let Some(copy) = &plan.one_off {
             let mut images = workload::images([&run::pod(copy, &copy.name)]);
-            images.retain(|key, new| {
-                is_new_version(
-                    &before,
-                    run::key_of_service(copy, &before).unwrap_or(key),
-                    new,
-                )
+            let deployed = run::deployed_versions(project, copy, &before);
+            images.retain(|_, new| {
+                !deployed.is_empty() && deployed.iter().all(|old| !old.is_same(new))
             });
             is_update |= !images.is_empty();
             after.extend(images);

@@ -21,6 +21,8 @@ pub(super) const FORMAT: u64 = 1;
 const JOIN_WINDOW: SignedDuration = SignedDuration::from_mins(10);
 /// A workload that gets the same version within this time is part of the update.
 const FOLLOW_WINDOW: SignedDuration = SignedDuration::from_hours(3);
+/// The steps of one update come within this time. A later one is a retry, so that no undo goes back for weeks by default.
+const STEP_WINDOW: SignedDuration = SignedDuration::from_hours(24);
 /// Beyond this, the containers of Jobs and bare Pods are forgotten.
 const MAX_CONTAINERS: usize = 32;
 
@@ -173,6 +175,11 @@ impl ImageHistory {
         if *run == RunKind::Adopted && self.images.contains_key(key) {
             return true;
         }
+        if self.repeats_migration(start) {
+            self.images
+                .retain(|key, known| !(workload::runs_once(key) && known.is_same(image)));
+            return false;
+        }
         if *run != RunKind::Adopted && self.is_new_version(start) {
             let Some(last) = self.updates.last_mut() else {
                 return false;
@@ -208,6 +215,25 @@ impl ImageHistory {
         true
     }
 
+    /// Whether a Job runs the last update's image again, while the app itself still has the old version, as after a failed Helm hook.
+    fn repeats_migration(&self, start: &ContainerStart) -> bool {
+        let Some(last) = self.updates.last() else {
+            return false;
+        };
+        let is_old_app = |(key, known): (&String, &ContainerImage)| {
+            !workload::runs_once(key)
+                && known.shares_repository(&start.image)
+                && !known.is_same(&start.image)
+        };
+        start.key.starts_with("Job/")
+            && start.run == RunKind::First
+            && !last.pod.is_empty()
+            && last.pod != start.pod
+            && last.changes().all(|(key, _)| workload::runs_once(key))
+            && last.changes().any(|(_, image)| image.is_same(&start.image))
+            && self.images.iter().any(is_old_app)
+    }
+
     fn is_new_version(&self, start: &ContainerStart) -> bool {
         if let Some(known) = self.images.get(&start.key) {
             return !known.is_same(&start.image);
@@ -227,6 +253,9 @@ impl ImageHistory {
     /// Completes an update that names only some of the volume's containers, and relates it to the earlier ones.
     pub(crate) fn complete(&self, update: &Update) -> Update {
         let mut before = self.images.clone();
+        if before.len() >= MAX_CONTAINERS {
+            before.retain(|key, _| !workload::runs_once(key));
+        }
         merge(&mut before, &update.before);
         let mut after = before.clone();
         merge(&mut after, &update.after);
@@ -264,22 +293,36 @@ impl ImageHistory {
                     new.is_same(image) && (begun == key || workload::runs_once(begun))
                 })
             };
-            if update.changes().any(has_begun) {
-                let first = match &last.attempt {
-                    Attempt::Continues(id) => id,
-                    _ => &last.id,
-                };
+            let first = match &last.attempt {
+                Attempt::Continues(id) => id,
+                _ => &last.id,
+            };
+            let began = earlier
+                .iter()
+                .find(|old| old.id == *first)
+                .unwrap_or(last)
+                .time;
+            if update.changes().any(has_begun)
+                && update.time.duration_since(began).abs() < STEP_WINDOW
+            {
                 return (UpdateKind::Update, Attempt::Continues(first.clone()));
             }
         }
 
         let was_tried = |image: &ContainerImage| {
+            // An undo of a retry has brought back data that the first attempt had run on.
+            let retries = self
+                .updates
+                .iter()
+                .filter(|old| old.kind == UpdateKind::Update && old.attempt == Attempt::Repeat);
             earlier
                 .iter()
-                .flat_map(|old| old.changes())
+                .copied()
+                .chain(retries)
+                .flat_map(Update::changes)
                 .any(|(_, tried)| tried.is_same(image))
         };
-        if update.changes().all(|(_, image)| was_tried(image)) {
+        if update.changes().any(|(_, image)| was_tried(image)) {
             return (UpdateKind::Update, Attempt::Repeat);
         }
         (UpdateKind::Update, Attempt::First)

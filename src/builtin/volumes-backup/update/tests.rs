@@ -387,3 +387,37 @@ fn a_new_machine_learns_only_the_updates_that_the_cluster_has_had() {
         assert_eq!(history.updates, uploaded[..version as usize - 1]);
     }
 }
+
+#[test]
+fn a_retried_hook_gets_a_snapshot_and_a_late_one_is_the_default() {
+    for (hours, expected) in [(1, 0), (48, 1)] {
+        let mut history = after(&[1]);
+        assert!(start(&mut history, "Job/hook/app", 2, "first", First));
+        history.updates[0].time -= SignedDuration::from_hours(hours);
+        assert!(start(&mut history, "Job/hook/app", 2, "second", First));
+        assert!(!start(&mut history, APP, 2, "app", First));
+        assert_eq!(
+            chosen(&history, UpdateChoice::Last),
+            history.updates[expected]
+        );
+    }
+}
+
+#[test]
+fn volumes_return_to_the_same_step_although_only_one_saw_the_old_version_start() {
+    let steps = [(); 2].map(|()| Update::new(app(1), app(2)));
+    let [files, database] = [true, false].map(|has_restart| {
+        let mut history = after(&[1]);
+        history.push(history.complete(&steps[0]));
+        assert!(!has_restart || start(&mut history, APP, 1, "old", First));
+        history.push(history.complete(&steps[1]));
+        history
+    });
+    let plan = plan(&[&files, &database], "web", UpdateChoice::Last)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        [&plan.updates["0"].id, &plan.updates["1"].id],
+        [&steps[0].id; 2]
+    );
+}

@@ -236,6 +236,15 @@ pub(crate) fn plan(
         _ => check_is_last(lead, live, subject)?,
     }
 
+    // Decided once, so that all volumes return to one instant.
+    let records = claims.iter().flat_map(|claim| &claim.history.updates);
+    let first_step = records
+        .filter(|update| update.id == lead.id && *choice == UpdateChoice::Last)
+        .find_map(|update| match &update.attempt {
+            Attempt::Continues(id) => Some(id),
+            Attempt::First | Attempt::Repeat => None,
+        });
+
     let mut plan = UndoPlan::default();
     for ClaimHistory {
         claim,
@@ -269,13 +278,17 @@ pub(crate) fn plan(
             }
             continue;
         };
-        let update = match (&update.attempt, choice) {
-            (Attempt::Continues(id), UpdateChoice::Last) => {
-                let first = history.updates.iter().find(|first| first.id == *id);
-                first.ok_or_else(|| missing(&format!("the new version had already run; --before {:.8} returns to a later snapshot", update.id)))?
-            }
-            _ => update,
-        };
+        let first = history
+            .updates
+            .iter()
+            .find(|first| Some(&first.id) == first_step);
+        if first.is_none() && first_step.is_some() && !update.attempt.is_first() {
+            let later = &update.id;
+            return Err(missing(&format!(
+                "the new version had already run; --before {later:.8} returns to a later snapshot"
+            )));
+        }
+        let update = first.unwrap_or(update);
         if let Some(reason) = &update.failure {
             return Err(missing(reason));
         }

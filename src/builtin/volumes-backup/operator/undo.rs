@@ -11,6 +11,7 @@ mod workloads;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::jiff::Timestamp;
 use sampan_api::json::Json as _;
 use sampan_client::{ListParams, ObjectKey};
 use serde_json::Value;
@@ -22,7 +23,7 @@ use crate::repository::blocking;
 use crate::repository::snapshot::Consistency;
 use crate::task::Action;
 use crate::update::has_opted_out;
-use crate::update::history::Update;
+use crate::update::history::{Update, UpdateKind};
 use crate::update::undo::{self, ClaimHistory, UndoPlan, UndoSubject, UpdateChoice};
 use crate::update::workload;
 
@@ -38,6 +39,12 @@ pub struct UndoRequest {
 }
 
 impl UndoRequest {
+    fn includes(&self, volume: &Volume) -> bool {
+        self.included
+            .iter()
+            .any(|name| sharing::is_named(volume, name))
+    }
+
     fn command_with_choice(&self) -> String {
         match &self.choice {
             UpdateChoice::Last => self.command.clone(),
@@ -134,6 +141,13 @@ impl Operator {
             ));
             for line in question::choices(&histories, subject, None) {
                 self.console.note(&line);
+            }
+            for volume in &volumes {
+                anyhow::ensure!(
+                    undone_at(volume, &histories).is_some() || !request.includes(volume),
+                    "that undo left claim {} out; to take it back now, add --before",
+                    volume.claim.name
+                );
             }
             return Ok(None);
         };
@@ -342,4 +356,13 @@ impl Operator {
         hold.set_undo(plan)?;
         self.commit(hold, Vec::new()).await
     }
+}
+
+/// When the volume's data was taken back, if that is its last change.
+fn undone_at(volume: &Volume, histories: &[ClaimHistory]) -> Option<Timestamp> {
+    let known = histories
+        .iter()
+        .find(|known| known.claim == volume.claim.name)?;
+    let last = known.history.updates.last()?;
+    (last.kind == UpdateKind::Undo).then_some(last.time)
 }

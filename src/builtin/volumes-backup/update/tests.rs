@@ -421,3 +421,35 @@ fn volumes_return_to_the_same_step_although_only_one_saw_the_old_version_start()
         [&steps[0].id; 2]
     );
 }
+
+#[test]
+fn a_shared_claim_stays_and_a_joint_update_of_it_is_not_halved() {
+    const WORKER: &str = "Deployment/worker/app";
+    let live =
+        Images::from([APP, WORKER].map(|key| (key.to_owned(), ContainerImage::named("web"))));
+    let undo = |history: &ImageHistory| {
+        let claim = ClaimHistory {
+            is_shared: true,
+            history: history.clone(),
+            ..ClaimHistory::default()
+        };
+        undo::plan(
+            &[claim],
+            &live,
+            &UndoSubject::Workload("Deployment/web".into()),
+            &UpdateChoice::Last,
+        )
+    };
+    let mut history = after(&[1]);
+    start(&mut history, WORKER, 1, "a", First);
+    start(&mut history, APP, 2, "b", First);
+    let plan = undo(&history).unwrap().unwrap();
+    assert!(plan.updates.is_empty());
+    assert_eq!(Vec::from_iter(plan.images.into_keys()), [APP]);
+
+    start(&mut history, WORKER, 2, "c", First);
+    assert!(matches!(
+        undo(&history),
+        Err(UndoError::UpdatedTogether { .. })
+    ));
+}

@@ -70,6 +70,10 @@ pub enum UndoError {
         "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, annotate it with {CLAIM_ANNOTATION}=false"
     )]
     NoSnapshot { claim: String, reason: String },
+    #[error(
+        "{workload} got the same update, and claim {claim} is shared between apps; add `--include {claim}` to take all of them back"
+    )]
+    UpdatedTogether { claim: String, workload: String },
 }
 
 /// What is known of one of the subject's claims.
@@ -246,6 +250,7 @@ pub(crate) fn plan(
         });
 
     let mut plan = UndoPlan::default();
+    let mut updated_on_shared = Vec::new();
     for ClaimHistory {
         claim,
         history,
@@ -262,6 +267,8 @@ pub(crate) fn plan(
                 plan.images.entry(key).or_insert(revert);
             }
             plan.shared.insert(claim.clone());
+            let changed = update.into_iter().flat_map(Update::changes);
+            updated_on_shared.extend(changed.map(|(key, _)| (claim, key)));
             continue;
         }
 
@@ -294,6 +301,20 @@ pub(crate) fn plan(
         }
         plan.images.extend(reverts(update, &history.images, live));
         plan.updates.insert(claim.clone(), update.clone());
+    }
+
+    // Half of a joint update would leave two versions on the migrated data.
+    for (claim, key) in updated_on_shared {
+        if live.contains_key(key)
+            && !subject.has(key)
+            && !workload::runs_once(key)
+            && !plan.images.contains_key(key)
+        {
+            return Err(UndoError::UpdatedTogether {
+                claim: claim.clone(),
+                workload: workload::of_key(key).to_owned(),
+            });
+        }
     }
     Ok(Some(plan))
 }

@@ -97,9 +97,10 @@ pub(super) fn render(
         }
     }
     if !plan.updates.is_empty() {
-        lines.push(
-            "All that was written since then is set aside; --redo brings it back.".to_owned(),
-        );
+        let included = sharing.included_options(request);
+        lines.push(format!(
+            "All that was written since then is set aside; --redo{included} brings it back."
+        ));
     }
     lines.extend(sharing.describe(request, plan));
 

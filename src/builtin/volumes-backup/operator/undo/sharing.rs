@@ -39,9 +39,6 @@ impl Sharing {
         objects: &[Value],
         volumes: Vec<(Volume, Vec<VolumeUser>)>,
     ) -> Result<Self, UnknownVolume> {
-        let is_named = |volume: &Volume, name: &String| {
-            volume.claim.name == *name || volume.path == Path::new(name)
-        };
         for name in &request.included {
             if !volumes.iter().any(|(volume, _)| is_named(volume, name)) {
                 let claims =
@@ -62,8 +59,8 @@ impl Sharing {
                     && user.mount.claim.as_ref() == Some(&volume.claim);
                 !is_itself && !is_own(request, objects, user)
             });
-            let is_included = matches!(request.subject, UndoSubject::Claim(_))
-                || request.included.iter().any(|name| is_named(&volume, name));
+            let is_included =
+                matches!(request.subject, UndoSubject::Claim(_)) || request.includes(&volume);
             claims.insert(
                 volume.claim.name,
                 OtherUsers {
@@ -81,6 +78,17 @@ impl Sharing {
         self.0.get(claim).is_some_and(|others| {
             !others.is_included && others.users.iter().any(VolumeUser::writes_inside)
         })
+    }
+
+    /// The `--include` options that the owner has given, each after a space.
+    pub(super) fn included_options(&self, request: &UndoRequest) -> String {
+        let named = self
+            .0
+            .iter()
+            .filter(|(_, others)| others.is_included && !request.included.is_empty());
+        named
+            .map(|(claim, _)| format!(" --include {claim}"))
+            .collect()
     }
 
     /// The lines of the question about other apps.
@@ -112,6 +120,11 @@ impl Sharing {
         }
         lines
     }
+}
+
+/// Whether a value of `--include` means this volume.
+pub(super) fn is_named(volume: &Volume, name: &str) -> bool {
+    volume.claim.name == name || volume.path == Path::new(name)
 }
 
 /// Whether a user belongs to the app whose update is undone.

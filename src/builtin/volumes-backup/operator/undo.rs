@@ -149,6 +149,12 @@ impl Operator {
                     volume.claim.name
                 );
             }
+
+            // The undo may have been interrupted before its backups.
+            volumes.retain(|volume| undone_at(volume, &histories) > volume.status().last_success);
+            if !volumes.is_empty() {
+                self.back_up_undone(&as_restored(&volumes)).await;
+            }
             return Ok(None);
         };
         workloads::prepare(&mut plan, &objects)?;
@@ -256,8 +262,8 @@ impl Operator {
     ) -> anyhow::Result<Vec<RestoredVolume>> {
         let ConfirmedUndo { plan, mut hold, .. } = confirmed;
         if hold.is_undone() {
-            self.release(&mut hold).await?;
-            return Ok(Vec::new());
+            let volumes = self.release(&mut hold).await?;
+            return Ok(as_restored(&volumes));
         }
         if plan.updates.is_empty() {
             self.abandon_hold().await;
@@ -365,4 +371,12 @@ fn undone_at(volume: &Volume, histories: &[ClaimHistory]) -> Option<Timestamp> {
         .find(|known| known.claim == volume.claim.name)?;
     let last = known.history.updates.last()?;
     (last.kind == UpdateKind::Undo).then_some(last.time)
+}
+
+fn as_restored(volumes: &[Volume]) -> Vec<RestoredVolume> {
+    let restored = |volume: &Volume| RestoredVolume {
+        claim: volume.claim_name(),
+        ..RestoredVolume::default()
+    };
+    volumes.iter().map(restored).collect()
 }

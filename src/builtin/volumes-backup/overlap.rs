@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub enum Overlap {
     /// At this relative path, which is empty for the directory itself. A mount of it would stay on the old copy.
     Inside(PathBuf),
+    /// Inside, by way of the host's bind mount at this path. That stays on the old copy, even if its users restart.
+    HostMount(PathBuf),
     /// It is a parent. A mount of it shows the new data by itself.
     Above,
 }
@@ -42,6 +44,28 @@ pub(crate) fn find(directory: &Path, paths: &[PathBuf]) -> io::Result<BTreeMap<P
         Some((path.clone(), all.min()?))
     };
     Ok(paths.iter().filter_map(overlap).collect())
+}
+
+/// The host's bind mount by which `path` reaches a part of the directory that an exchange renames. Blocking.
+pub(crate) fn host_mount(
+    directory: &Path,
+    path: &Path,
+    keeps_root: bool,
+) -> io::Result<Option<PathBuf>> {
+    let Some((directory, real)) = resolve(directory)
+        .zip(resolve(path))
+        .filter(|(directory, real)| !real.starts_with(directory))
+    else {
+        return Ok(None);
+    };
+    let mount_points = mountinfo::read()?
+        .into_iter()
+        .map(|mount| mount.mount_point);
+    let holder = mount_points.filter(|point| real.starts_with(point)).max();
+
+    let is_renamed = |overlap: &Overlap| matches!(overlap, Overlap::Inside(part) if !keeps_root || part.file_name().is_some());
+    let found = find(&directory, holder.as_slice())?;
+    Ok(holder.filter(|_| found.values().any(is_renamed)))
 }
 
 /// Every name without links that leads to `path`. One that cannot be resolved has only its own.
@@ -97,6 +121,26 @@ mod tests {
     use sampan_ops::backup::Scratch;
 
     use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_bind_mount_of_a_part_is_found() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-alias").unwrap();
+        let top = scratch.path.canonicalize().unwrap();
+        let [share, letters, alias] =
+            ["share", "share/letters", "alias"].map(|name| top.join(name));
+        std::fs::create_dir_all(&letters).unwrap();
+        std::fs::create_dir(&alias).unwrap();
+
+        rustix::mount::mount_bind(&letters, &alias).unwrap();
+        let found = [(&share, true), (&letters, false), (&letters, true)]
+            .map(|(directory, keeps_root)| host_mount(directory, &alias, keeps_root));
+        rustix::mount::unmount(&alias, rustix::mount::UnmountFlags::DETACH).unwrap();
+        assert_eq!(
+            found.map(Result::unwrap),
+            [Some(alias.clone()), Some(alias), None]
+        );
+    }
 
     #[test]
     fn links_are_followed_and_similar_names_are_not_confused() {

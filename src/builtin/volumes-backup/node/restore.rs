@@ -36,10 +36,22 @@ impl TaskRun<'_> {
                 |_, overlap| !matches!(overlap, Overlap::Inside(part) if spared.covers(part)),
             );
         }
-        Ok(Outcome {
-            overlaps,
-            ..Outcome::default()
+
+        blocking(move || {
+            for (path, overlap) in &mut overlaps {
+                if *overlap != Overlap::Above
+                    && let Some(mount_point) =
+                        overlap::host_mount(&volume.path, path, volume.is_static)?
+                {
+                    *overlap = Overlap::HostMount(mount_point);
+                }
+            }
+            Ok(Outcome {
+                overlaps,
+                ..Outcome::default()
+            })
         })
+        .await
     }
 
     pub(super) async fn fetch(

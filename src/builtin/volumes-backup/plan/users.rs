@@ -63,6 +63,9 @@ impl VolumeUser {
             self.mount.is_writable,
             self.mount.pod.is_some(),
         ) {
+            _ if matches!(self.overlap, Overlap::HostMount(_)) => {
+                "reaches it through a mount that you have to remove first"
+            }
             (false, false, _) => return None,
             (false, true, _) => "can write to the volume through that parent, and is not stopped",
             (true, true, true) => "is stopped meanwhile, and its files there are set aside too",

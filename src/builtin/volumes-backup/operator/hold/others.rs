@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::{Hold, node_of};
 use crate::operator::{OlderNode, Operator};
+use crate::overlap::Overlap;
 use crate::plan::protection::check_survives;
 use crate::plan::users::Mount;
 use crate::{Volume, claims_in_use, task};
@@ -59,6 +60,16 @@ impl Operator {
         loop {
             let count = enforced.len();
             let found = self.users_of(volumes).await?;
+            for user in found.iter().flat_map(|(_, users)| users) {
+                if let Overlap::HostMount(mount_point) = &user.overlap {
+                    anyhow::bail!(
+                        "{} uses the volume through the host's mount at {}, which would stay on the old copy; stop that app and unmount it first",
+                        user.mount.app,
+                        mount_point.display()
+                    );
+                }
+            }
+
             // A Pod that has a held claim stops and waits with that.
             let is_held = |mount: &Mount| {
                 volumes

@@ -6,12 +6,13 @@ mod ha;
 mod history;
 mod node;
 mod options;
+mod updates;
 mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::process::{ADMIN_TOKEN, ControlPlane};
 use crate::support::{attempt, eventually, run};
@@ -61,10 +62,22 @@ fn assert_serves(dump: &str, get: impl Fn(&str) -> Result<String, String>) -> us
         let recorded: Value = serde_json::from_str(line).unwrap();
         let path = recorded["path"].as_str().unwrap();
         let served: Value = serde_json::from_str(&eventually(path, || get(path))).unwrap();
-        assert_eq!(served["items"], recorded["items"], "{path}");
+        if path.ends_with("/rebootplans") {
+            assert_eq!(schedule_and_run(&served), schedule_and_run(&recorded));
+        } else {
+            assert_eq!(served["items"], recorded["items"], "{path}");
+        }
         recorded["items"].as_array().unwrap().len()
     };
     dump.lines().map(compare).sum()
+}
+
+/// The stable fields of the RebootPlan in a list. Its controller cannot be disabled, and records in the window that it was
+/// restored, or why it did not run.
+fn schedule_and_run(list: &Value) -> Value {
+    let plan = &list["items"][0];
+    let schedule = ["day", "time", "remoteSites", "timeoutSeconds"].map(|key| &plan["window"][key]);
+    json!([schedule, plan["run"]])
 }
 
 #[test]

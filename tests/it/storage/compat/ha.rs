@@ -40,7 +40,9 @@ fn kubectl(process: &Sampan, server: usize, arguments: &str) -> Result<String, S
 
 fn assert_is_whole(release: &str, process: &Sampan, server: usize) {
     let get = |path: &str| kubectl(process, server, &format!("get --raw {path}"));
-    assert_eq!(assert_serves(&format!("{release}/dump.jsonl"), get), 18);
+    // One more is the RebootPlan.
+    let count = if release == "0.5.0" { 19 } else { 18 };
+    assert_eq!(assert_serves(&format!("{release}/dump.jsonl"), get), count);
 }
 
 fn assert_has_secret(process: &Sampan, server: usize, name: &str) {
@@ -54,6 +56,12 @@ fn assert_takes_a_write(process: &Sampan, round: usize) {
     eventually(&write, || kubectl(process, 0, &write));
 }
 
+/// For this, the controller has to parse the release's plan and write it back.
+fn assert_reboot_window_is_suspended(process: &Sampan) {
+    let wait = "wait rebootplan/cluster --for=jsonpath={.window.failure.node}=s0";
+    eventually(wait, || kubectl(process, 0, wait));
+}
+
 fn member_id(directory: &Path) -> u64 {
     let record = std::fs::read(directory.join("d/server/member.json")).unwrap();
     serde_json::from_slice::<serde_json::Value>(&record).unwrap()["id"]
@@ -64,11 +72,12 @@ fn member_id(directory: &Path) -> u64 {
 #[test]
 fn a_single_server_and_a_backup_read_back_whole() {
     open_single_server_and_backup("ha");
-    open_single_server_and_backup("0.4.0");
+    open_single_server_and_backup("0.5.0");
     // These have the same formats as `ha`.
     if long() {
         open_single_server_and_backup("0.2.0");
         open_single_server_and_backup("0.3.0");
+        open_single_server_and_backup("0.4.0");
     }
 }
 
@@ -84,6 +93,10 @@ fn open_single_server_and_backup(release: &str) {
     for directory in [single, restored] {
         let mut process = start(&directory, &machine, 0, &[]);
         assert_is_whole(release, &process, 0);
+        if release == "0.5.0" && directory.ends_with("restored") {
+            assert_reboot_window_is_suspended(&process);
+            assert_is_whole(release, &process, 0);
+        }
         process.terminate();
     }
 }
@@ -121,11 +134,12 @@ fn three_members_resume_as_they_were() {
 
 #[test]
 fn two_servers_and_a_witness_resume_as_they_were() {
-    resume_two_servers_and_a_witness("0.4.0");
-    // The witnesses of these have the formats of 0.4.0's, and so do the servers of 0.3.0. Those of 0.2.0 have the log of `ha`.
+    resume_two_servers_and_a_witness("0.5.0");
+    // The witnesses of these have the formats of 0.5.0's, and so do the servers since 0.3.0. Those of 0.2.0 have the log of `ha`.
     if long() {
         resume_two_servers_and_a_witness("0.2.0");
         resume_two_servers_and_a_witness("0.3.0");
+        resume_two_servers_and_a_witness("0.4.0");
     }
 }
 

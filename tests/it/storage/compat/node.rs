@@ -26,8 +26,12 @@ pub(super) fn sampan(machine: &Machine, arguments: &str) -> Command {
     command
 }
 
+/// Does not verify the server, because kubectl keeps the real time on a machine whose clock is turned back.
 pub(super) fn kubectl(machine: &Machine, arguments: &str) -> Command {
-    machine.kubectl(KUBECONFIG, arguments)
+    machine.kubectl(
+        KUBECONFIG,
+        &format!("--insecure-skip-tls-verify {arguments}"),
+    )
 }
 
 pub(super) fn start(machine: &Machine, image: &Path) -> Ended {

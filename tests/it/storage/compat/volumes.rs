@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::node::{assert_no_alarm, kubectl, sampan, start, unpack, volume_command};
-use super::{compose, history};
+use super::{compose, history, updates};
 use crate::support::cluster::IMAGE;
 use crate::support::machine::Machine;
 use crate::support::{Scratch, attempt, eventually, image, long, run};
@@ -22,6 +22,8 @@ struct Release {
     has_deleted_claim: bool,
     /// Whether the cluster has the Compose project and the uptime history.
     has_project: bool,
+    /// Whether it has the Deployment `diary`, with updates to undo.
+    has_updates: bool,
 }
 
 fn machine_with_repository(release: &Release) -> Machine {
@@ -64,6 +66,7 @@ fn a_node_and_its_repository_bring_back_the_volume() {
         snapshot: "9f48f7a4",
         has_deleted_claim: false,
         has_project: false,
+        has_updates: false,
     });
 }
 
@@ -75,6 +78,7 @@ fn a_branch_keeps_its_project_its_history_and_a_deleted_claim() {
         snapshot: "9ac0a336",
         has_deleted_claim: true,
         has_project: true,
+        has_updates: false,
     });
     // Its trash and its receipts have the formats of 0.4.0, and its snapshots lack numbers like those of 0.2.0.
     if long() {
@@ -84,8 +88,21 @@ fn a_branch_keeps_its_project_its_history_and_a_deleted_claim() {
             snapshot: "8119f140",
             has_deleted_claim: true,
             has_project: false,
+            has_updates: false,
         });
     }
+}
+
+#[test]
+fn the_updates_of_a_release_can_be_undone() {
+    open(&Release {
+        version: "0.5.0",
+        data_dir: "/var/lib/sampan-undo",
+        snapshot: "c193f8a9",
+        has_deleted_claim: true,
+        has_project: false,
+        has_updates: true,
+    });
 }
 
 /// One after the other, because two nodes with the same data directory would share their cgroups.
@@ -105,8 +122,14 @@ fn the_node_resumes_and_restores_a_snapshot(release: &Release, image: &Path) {
     if release.has_project {
         compose::unpack_project(&machine);
     }
+    let _clock = release
+        .has_updates
+        .then(|| updates::turn_back_clock(&machine));
     let _server = start(&machine, image);
     assert_pod_sees(&machine, "after");
+    if release.has_updates {
+        updates::the_replaced_data_can_be_removed(&machine);
+    }
     if release.has_project {
         compose::up_keeps_claims_data_and_versions(&machine);
     }
@@ -116,6 +139,9 @@ fn the_node_resumes_and_restores_a_snapshot(release: &Release, image: &Path) {
     assert_no_alarm(&machine);
     if release.has_project {
         history::is_continued(&machine);
+    }
+    if release.has_updates {
+        updates::can_be_undone(&machine);
     }
 
     restore_volume(&machine, &format!("files --snapshot={}", release.snapshot));

@@ -339,7 +339,7 @@ fn status_lines(trust: &NodeTrust, nodes: &[Node], password: Option<&str>) -> Ve
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use sampan_client::node_trust::BOUND_ANNOTATION;
+    use sampan_types::keys;
     use serde_json::json;
 
     use super::*;
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn status_names_older_nodes_and_a_revoked_token() {
         let nodes = json!([
-            {"metadata": {"name": "new", "annotations": {BOUND_ANNOTATION: "true"}}},
+            {"metadata": {"name": "new", "annotations": {keys::BOUND_CERTIFICATES: "true"}}},
             {"metadata": {"name": "old"}},
         ]);
         let nodes: Vec<Node> = serde_json::from_value(nodes).unwrap();

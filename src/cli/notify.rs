@@ -13,6 +13,7 @@ use sampan_notify::target::{
     self, MAX_TARGETS, MAX_URL_BYTES, NAMESPACE, SECRET, Target, TargetError,
 };
 use sampan_notify::{excerpt, state};
+use sampan_types::keys;
 
 use crate::action::actions;
 use crate::options::local_command;
@@ -191,7 +192,7 @@ async fn add(client: &Client, mut secret: Secret, new: &Target) -> anyhow::Resul
 async fn set_log_lines(client: &Client, mut secret: Secret, is_on: bool) -> anyhow::Result<()> {
     anyhow::ensure!(secret.metadata.name.is_some(), NO_TARGETS);
     let annotations = secret.metadata.annotations.get_or_insert_default();
-    annotations.insert(excerpt::ANNOTATION.to_owned(), is_on.to_string());
+    annotations.insert(keys::LOG_LINES.to_owned(), is_on.to_string());
     client.update(&secret).await?;
     print::say(if is_on { LOG_LINES_ON } else { LOG_LINES_OFF });
     Ok(())

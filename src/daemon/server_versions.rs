@@ -15,12 +15,12 @@ use sampan_apiserver::admission::OlderServers;
 use sampan_apiserver::auth::ObjectSource;
 use sampan_client::{Client, Error, Patch, Resource as _};
 use sampan_store::raft::{MemberId, MemberStatus};
+use sampan_types::keys;
 use serde_json::json;
 
 use crate::datastore::Member;
 
 const NAMESPACE: &str = "kube-system";
-const MINOR_LABEL: &str = "sampan.io/kubernetes-minor";
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// By id, so that a server that joins under a former one's name does not inherit its record.
@@ -35,7 +35,7 @@ pub(crate) async fn record_own(client: &Client, member: MemberId) -> Result<(), 
     let mut lease = Lease::default();
     lease.metadata.name = Some(name.clone());
     lease.metadata.namespace = Some(NAMESPACE.to_owned());
-    lease.metadata.labels = Some([(MINOR_LABEL.to_owned(), minor)].into());
+    lease.metadata.labels = Some([(keys::KUBERNETES_MINOR.to_owned(), minor)].into());
 
     match client
         .patch::<Lease>(Some(NAMESPACE), &name, &Patch::Merge(json!(lease)))
@@ -76,7 +76,7 @@ fn last_minor(lease: &[u8], node: Option<&[u8]>) -> Option<u32> {
 
 fn minor_in(lease: &[u8]) -> Option<u32> {
     let labels = Lease::from_bytes(lease).ok()?.metadata.labels?;
-    labels.get(MINOR_LABEL)?.parse().ok()
+    labels.get(keys::KUBERNETES_MINOR)?.parse().ok()
 }
 
 /// The lookup for admission.

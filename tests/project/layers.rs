@@ -33,6 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("reasons", &[]),
     ("api", &[]),
     ("util", &[]),
+    ("types", &["api", "util"]),
     ("config", &["util"]),
     ("pki", &["util"]),
     ("netlink", &["util"]),
@@ -242,6 +243,8 @@ fn crates_reach_only_what_their_layer_allows() {
             if let Some(used) = used.strip_prefix("sampan-")
                 && !SHARED.contains(&used)
                 && !allowed.contains(&used)
+// Whoever may use the Kubernetes vocabulary may use Sampan's own.
+&& !(used == "types" && allowed.contains(&"api"))
             {
                 wrong.push(format!("{name} reaches {used}"));
             }

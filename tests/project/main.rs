@@ -4,6 +4,7 @@
 mod api_tables;
 mod http_framing;
 mod json_paths;
+mod keys;
 mod layers;
 mod licences;
 mod manual;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use sampan_api::user::well_known::{AGENT_COMPONENT_PREFIX, KUBE_PROXY};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 
 use crate::{Client, Error, nodes};
@@ -28,9 +29,6 @@ pub mod extra {
     pub const AGENT_TOKEN: &str = "agent";
 }
 
-/// A node sets this on its Node once all its certificates are bound to it.
-pub const BOUND_ANNOTATION: &str = "sampan.io/bound-certificates";
-
 /// The types of Secret that a route can use. The ingress of a node is given the data of no other.
 pub const ROUTE_SECRET_TYPES: [&str; 3] =
     ["Opaque", "kubernetes.io/tls", "kubernetes.io/basic-auth"];
@@ -50,7 +48,7 @@ pub fn returning_node(user: &str) -> Option<&str> {
 
 /// Whether the node has not reported that its certificates are bound to it, which older versions never do.
 pub fn is_unbound(node: &Node) -> bool {
-    nodes::annotation(&node.metadata, BOUND_ANNOTATION).is_none()
+    nodes::annotation(&node.metadata, keys::BOUND_CERTIFICATES).is_none()
 }
 
 /// How [`NodeTrust::tokens`] names the password of a permanent token.

@@ -8,24 +8,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_types::keys;
 use serde_json::json;
 
 use crate::{Error, ListParams, ObjectKey, Patch, Reconciler};
 
-/// From the service load balancer to the node's proxy: for each port, such as `TCP/80`, the machine's addresses beside the
-/// Node's at which it is free.
-pub const OTHER_ADDRESSES_ANNOTATION: &str = "sampan.io/load-balancer-other-addresses";
-
-/// From a node's DNS server to the leader: the addresses at which it is ready, as `IP:PORT` with commas between.
-pub const DNS_ANNOTATION: &str = "sampan.io/dns-addresses";
-
-/// Marks the leader's EndpointSlices of DNS. A node that writes its own, as an older version does, drops the mark and is
-/// then left alone.
-pub const DNS_LEADER_MARK: &str = "sampan.io/written-by-leader";
-
 /// Without a report the leader does not write the node's EndpointSlices; an older version writes them itself.
 pub fn publishes_own_dns(node: &Node) -> bool {
-    annotation(&node.metadata, DNS_ANNOTATION).is_none()
+    annotation(&node.metadata, keys::DNS_ADDRESSES).is_none()
 }
 
 pub fn dns_slice_name(node: &str, is_ipv6: bool) -> String {

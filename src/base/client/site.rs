@@ -8,10 +8,11 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::link::{self, Link};
 use sampan_api::site::{self, Location};
+use sampan_types::keys;
 
 use crate::nodes;
 
-pub use endpoints::{CUT_OFF_ANNOTATION, LocalNodes, cut_off_endpoints};
+pub use endpoints::{LocalNodes, cut_off_endpoints};
 pub use sampan_api::site::Relation;
 
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -26,9 +27,6 @@ pub fn location(node: &Node) -> Location<'_> {
         link: Link::from_label(label(node, link::LABEL)),
     }
 }
-
-/// On a metered Node: the nodes whose Pods did not answer its last probe, with commas between.
-pub const UNREACHABLE_ANNOTATION: &str = "sampan.io/unreachable-nodes";
 
 /// Whether the node's link is `wan` or `metered`.
 pub fn is_remote(node: &Node) -> bool {

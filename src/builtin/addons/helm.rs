@@ -24,18 +24,19 @@ use sampan_client::client::target_of;
 use sampan_client::{
     Client, DeleteOptions, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder,
 };
+use sampan_types::keys;
 use sampan_util::{Backoff, Shutdown};
 use serde_json::json;
 use tokio::time::Instant;
 
 use self::command::{HelmError, Invocation};
 use self::options::Options;
-pub use self::resources::ensure_definitions;
 use self::resources::{HelmChart, HelmChartConfig};
 use crate::SYSTEM_NAMESPACE;
 use crate::warnings::Warnings;
 
-const FINALIZER: &str = "sampan.io/helm-uninstall";
+pub use self::resources::ensure_definitions;
+
 const READY: &str = "Ready";
 const INSTALLING: &str = "Installing";
 const INSTALLED: &str = "Installed";
@@ -342,8 +343,10 @@ async fn set_finalizer(client: &Client, chart: &HelmChart, wanted: bool) -> Resu
         .iter()
         .flatten()
         .map(String::as_str)
-        .filter(|name| *name != FINALIZER);
-    let finalizers: Vec<&str> = others.chain(wanted.then_some(FINALIZER)).collect();
+        .filter(|name| *name != keys::HELM_FINALIZER);
+    let finalizers: Vec<&str> = others
+        .chain(wanted.then_some(keys::HELM_FINALIZER))
+        .collect();
     let patch = Patch::Merge(
         json!({"metadata": {"resourceVersion": current.metadata.resource_version, "finalizers": finalizers}}),
     );

@@ -21,18 +21,11 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use sampan_client::{ObjectKey, Reconciler};
+use sampan_types::keys;
 
-const CLASS: &str = "sampan.io/servicelb";
-/// Set on a Service whose addresses we assigned. Its message lists them, to distinguish them from
-/// another controller's.
-const CONDITION: &str = "sampan.io/LoadBalancer";
 /// The condition's reasons.
 const FROM_NODES: &str = "NodeAddresses";
 const FROM_POOL: &str = "AddressPool";
-/// On a Node: its [`PortReport`].
-pub const REPORT_ANNOTATION: &str = "sampan.io/load-balancer-ports";
-/// On a Node: its [`PoolReport`].
-pub const POOL_ANNOTATION: &str = "sampan.io/load-balancer-pool";
 const ENABLE_LABEL: &str = "svccontroller.k3s.cattle.io/enablelb";
 const POOL_LABEL: &str = "svccontroller.k3s.cattle.io/lbpool";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -64,7 +57,7 @@ fn is_load_balancer(service: &Service) -> bool {
 
 fn condition(service: &Service) -> Option<&Condition> {
     let mut conditions = service.status.as_ref()?.conditions.iter().flatten();
-    conditions.find(|condition| condition.type_ == CONDITION)
+    conditions.find(|condition| condition.type_ == keys::LOAD_BALANCER_CONDITION)
 }
 
 fn entries(service: &Service) -> &[LoadBalancerIngress] {
@@ -117,7 +110,7 @@ fn is_managed(service: &Service) -> bool {
         .as_ref()
         .and_then(|spec| spec.load_balancer_class.as_deref());
     is_load_balancer(service)
-        && class.is_none_or(|class| class == CLASS)
+        && class.is_none_or(|class| class == keys::SERVICELB_CLASS)
         && (entries(service).is_empty() || has_our_addresses(service))
 }
 

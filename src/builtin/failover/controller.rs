@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
-use sampan_client::node_trust::BOUND_ANNOTATION;
 use sampan_client::{Client, Error, Informers, ListParams, Lister, Recorder, nodes};
 use sampan_kubelet::images::protocol::{INVENTORY_PATH, ImageVersion, is_digest_of};
 use sampan_kubelet::pod;
@@ -16,6 +15,7 @@ use sampan_replication::resource::{Phase, ReplicatedVolume};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
 use sampan_scheduler::{Configuration, PlacementHints};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 
 use crate::kubelets::{self, Kubelets};
@@ -214,5 +214,5 @@ impl Cluster {
 }
 
 pub(crate) fn runs_sampan(node: &Node) -> bool {
-    nodes::annotation(&node.metadata, BOUND_ANNOTATION).is_some()
+    nodes::annotation(&node.metadata, keys::BOUND_CERTIFICATES).is_some()
 }

@@ -18,14 +18,13 @@ use sampan_cri::import::{self, BlobData, Bundle, Manifest, layout};
 use sampan_kubelet::images::protocol::{
     CachedImage, IMPORTS_DIRECTORY, INVENTORY_PATH, is_digest_of,
 };
+use sampan_types::keys;
 
 use crate::kubelets;
 use crate::resources::{ImportedContent, ImportedImage, modify_with_definer};
 
 const COPY_BYTES: usize = 1 << 20;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Marks the record of a `REPOSITORY@DIGEST` name that came with another name, and ends with it.
-const ALIAS_LABEL: &str = "images.sampan.io/digest-alias";
 
 /// A name that an import binds to a manifest, for one architecture.
 struct Binding {
@@ -146,7 +145,8 @@ impl ImportStore {
     }
 
     async fn bind(&self, binding: Binding) -> Result<(), sampan_client::Error> {
-        let alias_label = || BTreeMap::from([(ALIAS_LABEL.to_owned(), "true".to_owned())]);
+        let alias_label =
+            || BTreeMap::from([(keys::IMAGES_DIGEST_ALIAS.to_owned(), "true".to_owned())]);
         let metadata = ObjectMeta {
             name: Some(ImportedImage::name_of(&binding.name)),
             labels: binding.is_alias.then(alias_label),
@@ -160,7 +160,7 @@ impl ImportStore {
             if !binding.is_alias
                 && let Some(labels) = &mut record.metadata.labels
             {
-                labels.remove(ALIAS_LABEL);
+                labels.remove(keys::IMAGES_DIGEST_ALIAS);
             }
             record.image = binding.name;
             record.architectures.insert(binding.architecture, content);
@@ -242,7 +242,7 @@ fn verified<'a>(bundle: &'a Bundle, blob: &Descriptor) -> anyhow::Result<&'a Blo
 
 fn is_alias(import: &ImportedImage) -> bool {
     let labels = import.metadata.labels.as_ref();
-    labels.is_some_and(|labels| labels.contains_key(ALIAS_LABEL))
+    labels.is_some_and(|labels| labels.contains_key(keys::IMAGES_DIGEST_ALIAS))
 }
 
 /// Whether this is the digest alias of a version that every name in its repository has left.

@@ -11,13 +11,12 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController};
 use sampan_client::{Client, Error, ListParams, Resource, nodes, optional};
 use sampan_cri::import::reference::{canonical, repository};
 use sampan_kubelet::images::protocol::RetainedImages;
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::resources::WorkloadImage;
 use crate::workload;
 
-/// The annotation in which the Namespace of a Compose project has `IMAGE=DIGEST` on each line, also after `down`.
-pub const PROJECT_IMAGES: &str = "compose.sampan.io/images";
 const DEPLOYMENT_REVISION: &str = "deployment.kubernetes.io/revision";
 const TEMPLATE: &str = "/spec/template/spec";
 
@@ -58,7 +57,7 @@ pub(crate) async fn retained_images(client: &Client) -> Result<RetainedImages, E
     add_history(&mut retained, history);
 
     for namespace in client.list::<Namespace>(None, &all).await? {
-        let lines = nodes::annotation(&namespace.metadata, PROJECT_IMAGES);
+        let lines = nodes::annotation(&namespace.metadata, keys::COMPOSE_IMAGES);
         add_project(&mut retained, lines.unwrap_or_default());
     }
 

@@ -6,16 +6,16 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, DeleteOptions, Error, ListParams, unless_gone};
+use sampan_types::keys;
 use serde_json::json;
 
 pub(crate) const NAME: &str = "sampan";
-const CONTROLLER: &str = "sampan.io/ingress";
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 pub(crate) const ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 fn is_ours(class: &IngressClass) -> bool {
     let spec = class.spec.as_ref();
-    spec.and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER)
+    spec.and_then(|spec| spec.controller.as_deref()) == Some(keys::INGRESS)
 }
 
 fn is_default(class: &IngressClass) -> bool {
@@ -34,7 +34,7 @@ pub async fn ensure(client: &Client) -> Result<(), Error> {
     let class = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
         "metadata": {"name": NAME, "annotations": {IS_DEFAULT: (!all.iter().any(is_default)).to_string()}},
-        "spec": {"controller": CONTROLLER},
+        "spec": {"controller": keys::INGRESS},
     });
     let target = target_of::<IngressClass>(None, None);
     client.create_raw(&target, class).await.map(drop)

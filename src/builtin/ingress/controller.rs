@@ -20,11 +20,12 @@ use sampan_client::{
     Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder, nodes,
     unless_gone,
 };
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
 use self::claims::Claims;
-use crate::class::{Classes, Dialect};
+use crate::class::{self, Classes, Dialect};
 use crate::compile::{Compiled, RetainedState, compile};
 use crate::events::Events;
 use crate::metrics::Metrics;
@@ -33,7 +34,7 @@ use crate::problem::Finding;
 use crate::secrets::Secrets;
 use crate::sources::gateway::Report;
 use crate::watches::{LoadResult, Watches};
-use crate::{PORTS_ANNOTATION, class, reservation, sources, traefik};
+use crate::{reservation, sources, traefik};
 
 /// What gives LoadBalancer Services their addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +68,7 @@ pub async fn clean_up(client: &Client) -> Result<(), Error> {
     let classes = Classes(classes.into_iter().map(Arc::new).collect());
     hand_over::release_ingresses(client, &classes).await?;
     pool::remove(client).await?;
-    pool::delete_all(entry_services::LABEL, client).await?;
+    pool::delete_all(keys::ENTRY_POINT, client).await?;
     gateways::clean_up(client).await?;
     requests::remove(client).await?;
     // Later, or with a Traefik that is already there, an empty CRD may be one that Traefik watches.
@@ -136,7 +137,7 @@ impl Reconcile for Controller {
         hosts.requests = requested;
         let granted = grants::update(&plan.rules, api).await;
         let listens = |node: &Node| {
-            nodes::annotation(&node.metadata, PORTS_ANNOTATION)
+            nodes::annotation(&node.metadata, keys::INGRESS_PORTS)
                 .is_some_and(|ports| !ports.is_empty())
         };
         let ready = Vec::from_iter(all.iter().filter(|node| nodes::is_ready(node)).cloned());

@@ -2,9 +2,10 @@
 //!
 //! They are written in the object and not in a Secret, so only the header's name tells what they are.
 
+use sampan_types::keys;
 use serde_json::{Value, json};
 
-use crate::serve_on::{self, SERVE_ON_ANNOTATION};
+use crate::serve_on;
 use crate::sources::annotations;
 
 /// Returns what the remote node of this name gets of an object.
@@ -42,7 +43,7 @@ pub(crate) fn has_token(spec: &Value) -> bool {
 }
 
 fn withhold(mut object: Value, node: &str) -> Value {
-    let released_to = object["metadata"]["annotations"][SERVE_ON_ANNOTATION].as_str();
+    let released_to = object["metadata"]["annotations"][keys::SERVE_ON].as_str();
     if serve_on::names(released_to.unwrap_or_default(), node) || !has_token(&object["spec"]) {
         return object;
     }

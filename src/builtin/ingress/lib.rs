@@ -58,12 +58,9 @@ pub use entry_points::HttpPort;
 pub use objects::{CustomObject, Kind, Objects};
 pub use problem::{Finding, Problem, Source};
 pub use settings::{NAME as SETTINGS_NAME, NAMESPACE as SETTINGS_NAMESPACE};
-pub use sources::gateway::CONTROLLER as GATEWAY_CONTROLLER;
 pub use tls::FALLBACK_NAME as FALLBACK_CERTIFICATE;
 pub use traefik::definitions::ensure as ensure_definitions;
 pub use wire::replay as http1_replay;
 
-/// On a Node: the ports that its proxy listens on, separated by commas. Absent while there is no route to serve.
-pub const PORTS_ANNOTATION: &str = "sampan.io/ingress-ports";
 /// The user of the nodes' proxies, and the name of the Roles and RoleBindings that let it read Secrets.
 pub const NODE_USER: &str = sampan_client::site::secrets::INGRESS_USER;

@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use sampan_client::nodes::OwnNode;
 use sampan_client::site::LocalNodes;
 use sampan_client::{Client, Error, Reconcile, Reconciler, Recorder};
+use sampan_types::keys;
 use sampan_util::{Shutdown, task};
 
-use crate::PORTS_ANNOTATION;
 use crate::compile::{Compiled, RetainedState, compile};
 use crate::events::Events;
 use crate::mdns::Mdns;
@@ -157,7 +157,7 @@ impl Reconcile for NodeController {
         });
         self.events.update(&compiled.findings, refusals);
         self.node
-            .annotate(PORTS_ANNOTATION, Some(&open.join(",")))
+            .annotate(keys::INGRESS_PORTS, Some(&open.join(",")))
             .await
     }
 }
@@ -179,7 +179,7 @@ impl NodeController {
         self.secrets
             .update(&Default::default(), api, &self.stop)
             .await;
-        self.node.annotate(PORTS_ANNOTATION, None).await
+        self.node.annotate(keys::INGRESS_PORTS, None).await
     }
 }
 

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::nodes::{self, HostPort};
 use sampan_client::{ObjectKey, Reconciler};
+use sampan_types::keys;
 use sampan_util::{Shutdown, task};
 use tokio::time::Instant;
 
@@ -16,11 +17,10 @@ use crate::controller::entry_services;
 use crate::proxy::{Proxy, datagram, listener};
 use crate::routes::Listener;
 use crate::sources::gateway::is_gateway_service;
-use crate::{PORTS_ANNOTATION, settings, tls};
+use crate::{settings, tls};
 
 /// How long a port must stay free after a host process had it: that process may only be restarting.
 const PORT_RETRY: Duration = Duration::from_secs(30);
-const POD_NETWORK_ANNOTATION: &str = "sampan.io/pod-network";
 
 /// Closes them all when it is dropped.
 pub(crate) struct Ports {
@@ -117,14 +117,14 @@ impl Ports {
 
 /// The ports that a node last reported as open, of either protocol.
 pub(crate) fn open_ports(node: &Node) -> impl Iterator<Item = u16> {
-    let ports = nodes::annotation(&node.metadata, PORTS_ANNOTATION).unwrap_or_default();
+    let ports = nodes::annotation(&node.metadata, keys::INGRESS_PORTS).unwrap_or_default();
     let numbers = ports.split(',').map(|port| port.trim_end_matches("/udp"));
     numbers.filter_map(|port| port.parse().ok())
 }
 
 /// The addresses that a node's ingress has in its Pod CIDRs, if it runs the built-in pod network.
 pub(crate) fn pod_network_addresses(node: &Node) -> Vec<IpAddr> {
-    let is_built_in = nodes::annotation(&node.metadata, POD_NETWORK_ANNOTATION).is_some();
+    let is_built_in = nodes::annotation(&node.metadata, keys::POD_NETWORK).is_some();
     let cidrs = node
         .spec
         .iter()
@@ -143,7 +143,7 @@ fn initial_state(node: &Node, port: u16, is_starting: bool) -> PortState {
 
 /// What this node last reported; `None` if it had no Ingress to serve.
 fn had_port(node: &Node, port: u16) -> Option<bool> {
-    nodes::annotation(&node.metadata, PORTS_ANNOTATION)?;
+    nodes::annotation(&node.metadata, keys::INGRESS_PORTS)?;
     Some(open_ports(node).any(|one| one == port))
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::networking::v1::Ingress;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch, Reconciler, unless_gone};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::json;
 
@@ -23,9 +24,6 @@ use crate::watches::{LoadResult, Watches};
 
 /// The name of the dashboard's Ingress in `kube-system`.
 pub const INGRESS: &str = "sampan-dashboard";
-/// On that Ingress: the routes that keep its host, as `KIND NAMESPACE/NAME` with commas between them. Releases up to
-/// 0.4.0 did not write it. While it is absent, every route keeps the host.
-pub const SHARED_WITH: &str = "sampan.io/host-shared-with";
 
 /// No route names this host, so one that serves it serves any under `.local`.
 const UNNAMED_HOST: &str = "no-route-names-this-host.local";
@@ -36,7 +34,7 @@ const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(crate) struct Reservation {
     host: String,
-    /// The entries of [`SHARED_WITH`]; `None` while it is absent.
+    /// The entries of [`keys::HOST_SHARED_WITH`]; `None` while it is absent.
     shared_with: Option<BTreeSet<String>>,
 }
 
@@ -65,7 +63,7 @@ impl Reservation {
         let host = hosts_of(ingress).find(|host| !host.is_empty())?;
         Some(Self {
             host: host.to_owned(),
-            shared_with: annotation(&ingress.metadata, SHARED_WITH).map(entries),
+            shared_with: annotation(&ingress.metadata, keys::HOST_SHARED_WITH).map(entries),
         })
     }
 
@@ -151,7 +149,7 @@ fn rivals<'a>(table: &'a Table, host: &'a str) -> Vec<(&'a Source, bool)> {
     found
 }
 
-/// The new value of [`SHARED_WITH`], if it changes. Once it is set, routes can only leave it.
+/// The new value of [`keys::HOST_SHARED_WITH`], if it changes. Once it is set, routes can only leave it.
 pub(crate) fn next_shared_with(table: &Table) -> Option<String> {
     let Reservation { host, shared_with } = &table.reservation;
     if host.is_empty() || table.reservation.is_exclusive(host) {
@@ -162,7 +160,7 @@ pub(crate) fn next_shared_with(table: &Table) -> Option<String> {
     (shared_with.as_ref() != Some(&current)).then(|| Vec::from_iter(current).join(","))
 }
 
-/// Keeps [`SHARED_WITH`] current. `table` must be compiled from complete lists, or a route would lose the host.
+/// Keeps [`keys::HOST_SHARED_WITH`] current. `table` must be compiled from complete lists, or a route would lose the host.
 pub(crate) async fn update(
     table: &Table,
     ingresses: &[Arc<Ingress>],
@@ -175,7 +173,8 @@ pub(crate) async fn update(
         return Ok(());
     };
     let version = &ingress.metadata.resource_version;
-    let metadata = json!({"resourceVersion": version, "annotations": {SHARED_WITH: list}});
+    let metadata =
+        json!({"resourceVersion": version, "annotations": {keys::HOST_SHARED_WITH: list}});
     let patch = Patch::Merge(json!({"metadata": metadata}));
     let patched = client.patch::<Ingress>(Some(NAMESPACE), INGRESS, &patch);
     unless_gone(patched.await)

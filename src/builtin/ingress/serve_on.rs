@@ -3,19 +3,18 @@
 use std::collections::BTreeSet;
 
 use sampan_client::site;
+use sampan_types::keys::SERVE_ON;
 
 use crate::fields::is_name;
 use crate::problem::Problem;
 
-/// On the source of a route: the `wan` and `metered` nodes that get its Secrets, with commas between.
-pub(crate) const SERVE_ON_ANNOTATION: &str = "sampan.io/serve-on";
 /// In one annotation.
 const MAX_PATTERNS: usize = 256;
 
 /// The valid patterns of an annotation, and what is wrong with it. One with too many has none.
 pub(crate) fn patterns(annotation: &str) -> (BTreeSet<&str>, Option<Problem>) {
     let invalid = |value, expected| {
-        let field = format!("annotation {SERVE_ON_ANNOTATION}");
+        let field = format!("annotation {SERVE_ON}");
         Problem::invalid(field, value, expected)
     };
     let entries = annotation.split(',').flat_map(str::split_whitespace);

@@ -8,14 +8,12 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, ObjectKey};
 use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::{CertificateInfo, Identity, PrivateKey};
+use sampan_types::keys;
 use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate};
 
 use crate::{Error, adoption};
 
 pub(crate) const TLS_TYPE: &str = "kubernetes.io/tls";
-const ISSUER: &str = "sampan.io/issuer";
-/// A Secret is ours only while it holds the certificate that we wrote: `kubectl apply` over it keeps our labels.
-const FINGERPRINT: &str = "sampan.io/certificate-sha256";
 const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "sampan-issuer");
 
 /// What an existing Secret holds.
@@ -65,9 +63,9 @@ impl StoredCertificate {
     pub(crate) fn of(secret: &Secret) -> Self {
         let [chain, key] = ["tls.crt", "tls.key"].map(|key| text(secret, key).unwrap_or_default());
         let certificate = CertificateInfo::from_pem(chain).ok();
-        let written = annotation(&secret.metadata, FINGERPRINT);
+        let written = annotation(&secret.metadata, keys::CERTIFICATE_SHA256);
         let is_ours = (certificate.as_ref()).is_some_and(|one| Some(&*one.fingerprint) == written);
-        let issuer = annotation(&secret.metadata, ISSUER).filter(|_| is_ours);
+        let issuer = annotation(&secret.metadata, keys::ISSUER).filter(|_| is_ours);
         let issuer = issuer.map(str::to_owned);
         Self {
             renewal_id: renewal_id(chain),
@@ -144,8 +142,8 @@ pub(crate) async fn get_or_create(
 pub(crate) fn mark(secret: &mut Secret, issuer: &str) -> Result<(), Error> {
     let certificate = CertificateInfo::from_pem(text(secret, "tls.crt").unwrap_or_default())?;
     let annotations = secret.metadata.annotations.get_or_insert_default();
-    annotations.insert(ISSUER.to_owned(), issuer.to_owned());
-    annotations.insert(FINGERPRINT.to_owned(), certificate.fingerprint);
+    annotations.insert(keys::ISSUER.to_owned(), issuer.to_owned());
+    annotations.insert(keys::CERTIFICATE_SHA256.to_owned(), certificate.fingerprint);
     let labels = secret.metadata.labels.get_or_insert_default();
     labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
     Ok(())

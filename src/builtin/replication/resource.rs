@@ -5,6 +5,7 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::{ClusterResourceScope, Resource as _};
 use sampan_client::{Client, Error, ListParams, crd, optional};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -16,8 +17,6 @@ pub const CRD_NAME: &str = "replicatedvolumes.storage.sampan.io";
 pub const NODE_LABEL_PREFIX: &str = "sampan.node-restriction.kubernetes.io/";
 /// Tells the name of a ReplicatedVolume from that of a PersistentVolume.
 pub const NAME_PREFIX: &str = "rv-";
-/// Annotates the CRD with [`SCHEMA_REVISION`]. 0.3.0's has none.
-const SCHEMA_ANNOTATION: &str = "storage.sampan.io/schema-revision";
 /// Raised with each new field, which an earlier schema would prune.
 const SCHEMA_REVISION: u32 = 5;
 pub const MAX_VOLUMES: u16 = 100;
@@ -122,7 +121,7 @@ impl ReplicatedVolume {
     /// Whether this CRD, in JSON, is from an earlier version.
     pub fn is_outdated_definition(crd: &[u8]) -> bool {
         let crd: Value = serde_json::from_slice(crd).unwrap_or_default();
-        let revision = crd["metadata"]["annotations"][SCHEMA_ANNOTATION].as_str();
+        let revision = crd["metadata"]["annotations"][keys::STORAGE_SCHEMA_REVISION].as_str();
         revision.and_then(|text| text.parse().ok()) < Some(SCHEMA_REVISION)
     }
 
@@ -180,7 +179,7 @@ fn definition() -> Value {
     let columns = columns.map(|(name, path, priority)| json!({"name": name, "type": "string", "jsonPath": path, "priority": priority}));
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": CRD_NAME, "annotations": {SCHEMA_ANNOTATION: SCHEMA_REVISION.to_string()}},
+        "metadata": {"name": CRD_NAME, "annotations": {keys::STORAGE_SCHEMA_REVISION: SCHEMA_REVISION.to_string()}},
         "spec": {
             "group": ReplicatedVolume::GROUP,
             "scope": "Cluster",

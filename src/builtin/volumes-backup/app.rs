@@ -3,9 +3,10 @@
 use std::fmt;
 
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use serde_json::Value;
 
-use crate::update::workload::{self, PROJECT_LABEL};
+use crate::update::workload;
 
 const RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
 const INSTANCE_LABEL: &str = "app.kubernetes.io/instance";
@@ -36,7 +37,7 @@ impl App {
                 .as_str()
                 .filter(|value| !value.is_empty())
         };
-        let (kind, name) = if let Some(project) = label(PROJECT_LABEL) {
+        let (kind, name) = if let Some(project) = label(keys::COMPOSE_PROJECT) {
             (AppKind::ComposeProject, project.to_owned())
         } else if let Some(instance) = object
             .annotation(RELEASE_ANNOTATION)
@@ -81,7 +82,11 @@ mod tests {
     fn a_project_comes_before_a_release_a_label_and_the_workload() {
         let release = || json!({RELEASE_ANNOTATION: "photos"});
         for (labels, annotations, expected) in [
-            (json!({PROJECT_LABEL: "notes"}), release(), "project notes"),
+            (
+                json!({keys::COMPOSE_PROJECT: "notes"}),
+                release(),
+                "project notes",
+            ),
             (
                 json!({INSTANCE_LABEL: "other"}),
                 release(),

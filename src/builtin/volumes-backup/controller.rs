@@ -14,10 +14,11 @@ use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
 use sampan_config::Settings;
-use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_IN_USE, RECOVER_LATEST as LATEST};
+use sampan_kubelet::volumes::hold::{RECOVER_IN_USE, RECOVER_LATEST as LATEST};
 use sampan_kubelet::volumes::path_hold;
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
+use sampan_types::keys;
 use sampan_util::clock::STEPS;
 use sampan_util::{Backoff, Shutdown, disk};
 use serde_json::json;
@@ -25,10 +26,7 @@ use serde_json::json;
 use super::metrics::Metrics;
 use super::schedule::{Calendar, Frequency, Uploads};
 use super::task::{self, Action, Outcome, Task};
-use super::{
-    RECOVER_ANNOTATION, STATUS_ANNOTATION, Volume, annotate, group_of, names, outage, record,
-    record_at,
-};
+use super::{Volume, annotate, group_of, names, outage, record, record_at};
 use crate::plan::restore;
 use crate::repository::cluster::Recovery;
 use crate::repository::config::{Config, Policy, SET_UP, Status};
@@ -233,7 +231,7 @@ impl Controller {
                 .flatten()
                 .map(|(key, _)| key)
             {
-                if key.starts_with(path_hold::ANNOTATION_PREFIX) {
+                if key.starts_with(keys::PATH_HOLD_PREFIX) {
                     let name = node.metadata.name.as_deref().unwrap_or_default();
                     task::patch(client, name, json!({key: null})).await?;
                 }
@@ -252,7 +250,7 @@ impl Controller {
             annotate(
                 client,
                 &volume.name,
-                json!({RECOVER_ANNOTATION: at, HOLD_ANNOTATION: null}),
+                json!({keys::RECOVER: at, keys::HOLD: null}),
             )
             .await?;
         }
@@ -346,7 +344,7 @@ impl Controller {
                 return Ok(());
             }
             if outcome.is_in_use {
-                let in_use = json!({RECOVER_ANNOTATION: RECOVER_IN_USE});
+                let in_use = json!({keys::RECOVER: RECOVER_IN_USE});
                 annotate(&api.client, name, in_use).await?;
             }
             return record(&api.client, node, &[name.to_owned()], outcome).await;
@@ -395,7 +393,7 @@ impl Controller {
         annotate(
             &api.client,
             name,
-            json!({RECOVER_ANNOTATION: null, STATUS_ANNOTATION: status}),
+            json!({keys::RECOVER: null, keys::BACKUP_STATUS: status}),
         )
         .await?;
         behind::record(&api.client, node, outcome).await
@@ -522,7 +520,7 @@ fn recovery_time(volume: &Volume) -> Result<Option<Timestamp>, String> {
         None | Some(LATEST | RECOVER_IN_USE) => Ok(None),
         Some(text) => text.parse().map(Some).map_err(|_| {
             format!(
-                "annotation {RECOVER_ANNOTATION} of volume {} is damaged; set it to a time or to `{LATEST}`",
+                "annotation {RECOVER} of volume {} is damaged; set it to a time or to `{LATEST}`",
                 volume.name
             )
         }),
@@ -742,7 +740,7 @@ mod tests {
             ("Unknown", true, 90, true, "is not ready"),
         ] {
             let annotations = if has_report {
-                json!({format!("{}id", task::REPORT_PREFIX): "{}"})
+                json!({format!("{}id", keys::VOLUME_REPORT_PREFIX): "{}"})
             } else {
                 json!({})
             };

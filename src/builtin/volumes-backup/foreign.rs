@@ -16,9 +16,10 @@ use sampan_kubelet::dirs::PodDirs;
 use sampan_kubelet::pod;
 use sampan_kubelet::runtime::pause;
 use sampan_scheduler::selector::NodeTerm;
+use sampan_types::keys::{self, VOLUME_NODE};
 use serde_json::json;
 
-use crate::local_storage::{NODE_ANNOTATION, PROVISIONED_BY, is_ours};
+use crate::local_storage::{PROVISIONED_BY, is_ours};
 use crate::repository::NAMESPACE;
 use crate::{Volume, claim_name, claim_of, claims_in_use, replicated};
 
@@ -37,7 +38,7 @@ pub(crate) enum Unconvertible {
     #[error("is of a type that nodes cannot mount")]
     Type,
     #[error(
-        "is a path on more than one node; annotate the PersistentVolume with {NODE_ANNOTATION}=NODE to say which has the data"
+        "is a path on more than one node; annotate the PersistentVolume with {VOLUME_NODE}=NODE to say which has the data"
     )]
     AmbiguousNode,
     #[error("cannot be mounted by any node that is ready")]
@@ -89,7 +90,7 @@ pub(crate) fn source_nodes(
 
     // The same path holds other data on another node, so a node that is down has no substitute.
     if is_on_disk {
-        match annotation(&object.metadata, NODE_ANNOTATION) {
+        match annotation(&object.metadata, VOLUME_NODE) {
             Some(named) => nodes.retain(|node| name_of(node) == named),
             None => nodes.retain(|node| in_use.is_empty() || in_use.contains(name_of(node))),
         }
@@ -284,7 +285,7 @@ mod tests {
         });
         let choose = |mut spec: Value, named: Option<&str>, users: &[&str]| {
             spec["claimRef"] = json!({"namespace": "home", "name": "db"});
-            let annotations = named.map(|node| json!({NODE_ANNOTATION: node}));
+            let annotations = named.map(|node| json!({VOLUME_NODE: node}));
             let object = json!({"metadata": {"annotations": annotations}, "spec": spec});
             let pods = Vec::from_iter(users.iter().map(|node| {
                 let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "db"}}]);

@@ -33,20 +33,20 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod};
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, optional};
-use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_ops::data_dir::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+use sampan_types::keys::{self, BACKUP_STATUS};
 use sampan_volumes::position::{self, DirectoryPosition};
 use sampan_volumes::{
-    RECOVER_ANNOTATION, REPLACED, STATUS_ANNOTATION, claim_name, claim_of, claims_in_use, deadline,
-    has_controller, local_storage, sharing,
+    REPLACED, claim_name, claim_of, claims_in_use, deadline, has_controller, local_storage, sharing,
 };
 use sampan_volumes_replicated as replicated;
 use serde_json::{Value, json};
 
-use crate::local_storage::{NODE_ANNOTATION, is_ours};
+use crate::local_storage::is_ours;
 use crate::repository::config::Status;
-pub use fetch::relative_path;
 use task::{Captured, Outcome};
+
+pub use fetch::relative_path;
 
 /// The one entry at the top of a volume's snapshot. It carries the owner and mode of the volume's own directory.
 const DATA: &str = "data";
@@ -68,7 +68,7 @@ impl Volume {
         let is_provisioned = is_ours(object) || replicated::name_in(object).is_some();
         let (node, path) = match is_provisioned {
             true => (
-                annotation(&object.metadata, NODE_ANNOTATION)?,
+                annotation(&object.metadata, keys::VOLUME_NODE)?,
                 spec.local.as_ref()?.path.as_str(),
             ),
             false => static_volume::locate(object).ok()?,
@@ -109,8 +109,8 @@ impl Volume {
     }
 
     pub fn status(&self) -> Status {
-        let text = annotation(&self.object.metadata, STATUS_ANNOTATION);
-        let name = format!("annotation {STATUS_ANNOTATION} of volume {}", self.name);
+        let text = annotation(&self.object.metadata, BACKUP_STATUS);
+        let name = format!("annotation {BACKUP_STATUS} of volume {}", self.name);
         Status::parse(&name, text)
     }
 
@@ -127,16 +127,16 @@ impl Volume {
 
     /// Why Pods may not mount it now.
     pub fn hold(&self) -> Option<&str> {
-        annotation(&self.object.metadata, HOLD_ANNOTATION)
+        annotation(&self.object.metadata, keys::HOLD)
     }
 
     pub fn awaits_recovery(&self) -> bool {
         self.recovery().is_some()
     }
 
-    /// The value of [`RECOVER_ANNOTATION`].
+    /// The value of [`keys::RECOVER`].
     fn recovery(&self) -> Option<&str> {
-        annotation(&self.object.metadata, RECOVER_ANNOTATION)
+        annotation(&self.object.metadata, keys::RECOVER)
     }
 
     fn claim_reference(&self) -> ObjectReference {
@@ -163,7 +163,7 @@ pub(crate) async fn forget_statuses(client: &Client) -> Result<(), Error> {
         };
         if volume.status() != kept {
             let text = (kept != Status::default()).then(|| json!(kept).to_string());
-            annotate(client, &volume.name, json!({STATUS_ANNOTATION: text})).await?;
+            annotate(client, &volume.name, json!({BACKUP_STATUS: text})).await?;
         }
     }
     Ok(())
@@ -180,11 +180,8 @@ async fn publish_settings(
     let repositories =
         (volume.is_static && !repositories.is_empty()).then(|| repositories.join("\n"));
     let wanted = [
-        (update::PAUSE_ANNOTATION, pause),
-        (
-            static_volume::excludes::REPOSITORIES_ANNOTATION,
-            repositories,
-        ),
+        (keys::UPDATE_PAUSE_MILLIS, pause),
+        (keys::BACKUP_REPOSITORIES, repositories),
     ];
     if wanted
         .iter()
@@ -249,7 +246,7 @@ async fn record_at(
         annotate(
             client,
             name,
-            json!({STATUS_ANNOTATION: json!(status).to_string()}),
+            json!({BACKUP_STATUS: json!(status).to_string()}),
         )
         .await?;
     }
@@ -329,7 +326,7 @@ mod tests {
             "consistency":"live","warning":"w","bytes":7,"pauseMillis":5000}"#;
         let mut volume = volume("a");
         volume.object.metadata.annotations =
-            Some([(STATUS_ANNOTATION.to_owned(), stored.to_owned())].into());
+            Some([(BACKUP_STATUS.to_owned(), stored.to_owned())].into());
         assert_eq!(
             json!(volume.status()),
             serde_json::from_str::<Value>(stored).unwrap()

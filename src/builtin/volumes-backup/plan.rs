@@ -1,5 +1,7 @@
 //! The decisions that can lose data, as pure functions of what was observed. The operator and the controller carry them out.
 
+use sampan_types::keys;
+
 pub(crate) mod dating;
 pub(crate) mod deleted;
 pub(crate) mod history;
@@ -37,12 +39,12 @@ pub(crate) enum PlanError {
     ClusterNotListed,
     #[error(
         "the repository does not list the last snapshot of claim {claim}; check that it is the right one and all there, or restore another with --at or --snapshot. If that snapshot is lost for good, run `kubectl annotate pv {volume} {annotation}-`",
-        annotation = crate::STATUS_ANNOTATION
+        annotation = keys::BACKUP_STATUS
     )]
     SnapshotNotListed { claim: String, volume: String },
     #[error(
         "the annotation {annotation} of volume {volume} could not be read, so the last snapshot of claim {claim} is unknown; back it up, restore with --at or --snapshot, or run `kubectl annotate pv {volume} {annotation}-`",
-        annotation = crate::STATUS_ANNOTATION
+        annotation = keys::BACKUP_STATUS
     )]
     StatusLost { claim: String, volume: String },
     #[error("cannot tell whether {path} exists: {reason}")]

@@ -6,11 +6,10 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_api::cron::Schedule;
 use sampan_client::nodes::annotation;
 use sampan_duration::Syntax;
-pub(crate) use sampan_volumes::static_volume::ENABLED_ANNOTATION;
+use sampan_types::keys;
 
 use crate::repository::config::{ClusterJob, Status};
 
-const INTERVAL_ANNOTATION: &str = "sampan.io/backup-interval";
 const MIN_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 /// After the first and second failure in a row, whose cause is often brief, such as a node that is still starting.
 const EARLY_RETRY: SignedDuration = SignedDuration::from_mins(1);
@@ -37,13 +36,13 @@ impl Frequency {
                 )),
             )
         };
-        match value(ENABLED_ANNOTATION).as_deref() {
+        match value(keys::BACKUP).as_deref() {
             Some("false" | "no" | "off" | "0") => return (Self::Never, None),
             None if is_ephemeral(claim) => return (Self::Never, None),
             None | Some("true" | "yes" | "on" | "1") => {}
-            Some(_) => return invalid(ENABLED_ANNOTATION, "true or false"),
+            Some(_) => return invalid(keys::BACKUP, "true or false"),
         }
-        let Some(text) = value(INTERVAL_ANNOTATION) else {
+        let Some(text) = value(keys::BACKUP_INTERVAL) else {
             return (Self::OnSchedule, None);
         };
         let interval = sampan_duration::parse(&text, Syntax::Extended)
@@ -51,7 +50,10 @@ impl Frequency {
             .and_then(|interval| interval.try_into().ok());
         match interval.filter(|interval| *interval >= MIN_INTERVAL) {
             Some(interval) => (Self::Every(interval), None),
-            None => invalid(INTERVAL_ANNOTATION, "a duration of 1m or more, such as 2h"),
+            None => invalid(
+                keys::BACKUP_INTERVAL,
+                "a duration of 1m or more, such as 2h",
+            ),
         }
     }
 }
@@ -139,12 +141,12 @@ mod tests {
     fn annotations_set_the_frequency() {
         let hours = |count| Frequency::Every(SignedDuration::from_hours(count));
         for (key, value, expected, is_invalid) in [
-            (ENABLED_ANNOTATION, " False", Frequency::Never, false),
-            (ENABLED_ANNOTATION, "never", Frequency::OnSchedule, true),
-            (INTERVAL_ANNOTATION, "2H", hours(2), false),
-            (INTERVAL_ANNOTATION, "1d", hours(24), false),
-            (INTERVAL_ANNOTATION, "1s", Frequency::OnSchedule, true),
-            (INTERVAL_ANNOTATION, "often", Frequency::OnSchedule, true),
+            (keys::BACKUP, " False", Frequency::Never, false),
+            (keys::BACKUP, "never", Frequency::OnSchedule, true),
+            (keys::BACKUP_INTERVAL, "2H", hours(2), false),
+            (keys::BACKUP_INTERVAL, "1d", hours(24), false),
+            (keys::BACKUP_INTERVAL, "1s", Frequency::OnSchedule, true),
+            (keys::BACKUP_INTERVAL, "often", Frequency::OnSchedule, true),
         ] {
             let mut claim = PersistentVolumeClaim::default();
             claim.metadata.annotations = Some([(key.to_owned(), value.to_owned())].into());

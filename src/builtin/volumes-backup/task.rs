@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch, optional};
+use sampan_types::keys::{self, VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
 use sampan_volumes::position::DirectoryPosition;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -17,9 +18,6 @@ use crate::repository::config::NewerSnapshot;
 use crate::repository::control::Progress;
 use crate::repository::snapshot::Snapshot;
 use crate::update::history::{ImageHistory, Update};
-
-const TASK_PREFIX: &str = "volume-task.sampan.io/";
-pub(super) const REPORT_PREFIX: &str = "volume-report.sampan.io/";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -305,7 +303,7 @@ pub(super) fn tasks(node: &Node) -> Vec<(String, Task)> {
     let all = node.metadata.annotations.iter().flatten();
     let parse = |(key, text): (&String, &String)| {
         Some((
-            key.strip_prefix(TASK_PREFIX)?.to_owned(),
+            key.strip_prefix(VOLUME_TASK_PREFIX)?.to_owned(),
             serde_json::from_str::<Task>(text).ok()?,
         ))
     };
@@ -322,7 +320,11 @@ pub(super) fn tasks(node: &Node) -> Vec<(String, Task)> {
 }
 
 pub(super) fn report(node: &Node, id: &str) -> Option<Report> {
-    serde_json::from_str(annotation(&node.metadata, &format!("{REPORT_PREFIX}{id}"))?).ok()
+    serde_json::from_str(annotation(
+        &node.metadata,
+        &format!("{VOLUME_REPORT_PREFIX}{id}"),
+    )?)
+    .ok()
 }
 
 /// Whether the node has a task that has not ended.
@@ -347,7 +349,7 @@ pub(super) async fn submit(
     patch(
         client,
         node,
-        json!({format!("{TASK_PREFIX}{id}"): task.to_string()}),
+        json!({format!("{VOLUME_TASK_PREFIX}{id}"): task.to_string()}),
     )
     .await?;
     Ok(id)
@@ -355,7 +357,7 @@ pub(super) async fn submit(
 
 /// This cancels a task that still runs.
 pub(super) async fn remove(client: &Client, node: &str, id: &str) -> Result<(), Error> {
-    let both = json!({format!("{TASK_PREFIX}{id}"): null, format!("{REPORT_PREFIX}{id}"): null});
+    let both = json!({format!("{VOLUME_TASK_PREFIX}{id}"): null, format!("{VOLUME_REPORT_PREFIX}{id}"): null});
     optional(patch(client, node, both).await).map(drop)
 }
 

@@ -17,17 +17,15 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::nodes::annotation;
 use sampan_client::{ObjectKey, Recorder};
-pub use sampan_kubelet::updates::ContainerImage;
+use sampan_types::keys;
 
 use crate::Volume;
 use crate::repository::config::Policy;
 use crate::repository::snapshot::Snapshot;
 use crate::schedule::Frequency;
 
-/// On a claim: `false` opts out, and `true` also allows the upload over a metered link.
-pub(crate) const CLAIM_ANNOTATION: &str = "sampan.io/backup-before-updates";
-/// On each PersistentVolume that gets these snapshots: the max pause of its Pods. So a node needs no access to the policy.
-pub(crate) const PAUSE_ANNOTATION: &str = "sampan.io/update-pause-millis";
+pub use sampan_kubelet::updates::ContainerImage;
+
 /// The reasons of the events about an update with and without its snapshot.
 pub(crate) const PROTECTED: &str = "UpdateSnapshotTaken";
 pub(crate) const UNPROTECTED: &str = "UpdateSnapshotFailed";
@@ -58,7 +56,7 @@ impl RetentionClass {
 }
 
 pub(crate) fn has_opted_out(claim: &PersistentVolumeClaim) -> bool {
-    let value = annotation(&claim.metadata, CLAIM_ANNOTATION).unwrap_or_default();
+    let value = annotation(&claim.metadata, keys::BACKUP_BEFORE_UPDATES).unwrap_or_default();
     ["false", "no", "off", "0"].contains(&value.trim().to_ascii_lowercase().as_str())
         || Frequency::of(claim).0 == Frequency::Never
 }
@@ -79,7 +77,7 @@ pub(crate) fn warn_unprotected(recorder: &Recorder, claim: &ObjectKey, reason: &
     );
 }
 
-/// The value that [`PAUSE_ANNOTATION`] should have on the claim's volume.
+/// The value that [`keys::UPDATE_PAUSE_MILLIS`] should have on the claim's volume.
 pub(crate) fn wanted_pause(policy: &Policy, claim: &PersistentVolumeClaim) -> Option<String> {
     let is_wanted = policy.before_updates == Some(true) && !has_opted_out(claim);
     is_wanted.then(|| policy.max_pause_millis.to_string())
@@ -87,7 +85,7 @@ pub(crate) fn wanted_pause(policy: &Policy, claim: &PersistentVolumeClaim) -> Op
 
 /// `None` if the volume gets no snapshot before an update.
 pub(crate) fn max_pause(volume: &Volume) -> Option<Duration> {
-    let millis = annotation(&volume.object.metadata, PAUSE_ANNOTATION)?;
+    let millis = annotation(&volume.object.metadata, keys::UPDATE_PAUSE_MILLIS)?;
     millis.parse().ok().map(Duration::from_millis)
 }
 

@@ -6,7 +6,7 @@ use sampan_kubelet::pod;
 use sampan_replication::health::Health;
 use sampan_replication::protocol::arbiter::Presence;
 use sampan_replication::resource::ReplicatedVolume;
-use sampan_volumes::STATUS_ANNOTATION;
+use sampan_types::keys;
 use sampan_volumes::sharing::is_shared;
 
 use super::Lag;
@@ -55,7 +55,7 @@ pub(super) fn flag_drained_copy(cluster: &Cluster, volume: &mut ReplicatedVolume
 /// Advises a restore in place of the promotion of a copy that is older than the last snapshot.
 pub(super) fn prefer_newer_snapshot(cluster: &Cluster, volume: &mut ReplicatedVolume, node: &str) {
     let persistent = cluster.persistent_volume(volume);
-    let text = persistent.and_then(|found| annotation(&found.metadata, STATUS_ANNOTATION));
+    let text = persistent.and_then(|found| annotation(&found.metadata, keys::BACKUP_STATUS));
     let status: serde_json::Value =
         serde_json::from_str(text.unwrap_or_default()).unwrap_or_default();
     let Some(sequence) = status["position"]["sequence"].as_u64() else {

@@ -20,13 +20,14 @@ use sampan_replication::protocol::Mode;
 use sampan_replication::protocol::arbiter::{self, Decision, Move, has_quorum_without};
 use sampan_replication::resource::{CRD_NAME, Phase, ReplicatedVolume, Spec};
 use sampan_store::Store;
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use sampan_volumes::local_storage::{self, awaited_provisioner, volume_name};
 use sampan_volumes::{claim_name, claims_in_use};
 
 use super::cluster::Cluster;
 use super::placement::Obstacle;
-use super::{FINALIZER, PROVISIONER, advice, lifecycle, name_in, new_volume, publish};
+use super::{advice, lifecycle, name_in, new_volume, publish};
 
 /// For a fault that is unlikely to pass by itself.
 const GRACE: Duration = Duration::from_secs(5);
@@ -101,7 +102,7 @@ struct Controller {
 }
 
 fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
-    awaited_provisioner(claim) == Some(PROVISIONER)
+    awaited_provisioner(claim) == Some(keys::REPLICATED_PROVISIONER)
 }
 
 /// `claim` is `NAMESPACE/NAME`.
@@ -194,7 +195,7 @@ impl Controller {
             .all(|one| one.spec.persistent_volume != persistent_volume);
         let Some(class) = cluster
             .class_of(claim)
-            .filter(|class| is_new && class.provisioner == PROVISIONER)
+            .filter(|class| is_new && class.provisioner == keys::REPLICATED_PROVISIONER)
         else {
             return Ok(());
         };
@@ -272,11 +273,9 @@ impl Controller {
                 "these nodes have yet to delete their copies: {}",
                 holders.join(", ")
             );
-            volume
-                .metadata
-                .finalizers
-                .iter_mut()
-                .for_each(|all| all.retain(|one| one != FINALIZER || !holders.is_empty()));
+            volume.metadata.finalizers.iter_mut().for_each(|all| {
+                all.retain(|one| one != keys::REPLICAS_FINALIZER || !holders.is_empty())
+            });
         } else {
             self.place(client, cluster, &mut volume).await?;
             decision = self.arbitrate(cluster, &mut volume, now);

@@ -9,7 +9,8 @@ use sampan_replication::resource::ReplicatedVolume;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
-use sampan_volumes::local_storage::{NODE_ANNOTATION, is_ours};
+use sampan_types::keys;
+use sampan_volumes::local_storage::is_ours;
 use sampan_volumes::{claim_name, claim_of, claims_in_use, static_volume};
 
 use super::cluster::Cluster;
@@ -119,7 +120,7 @@ impl MovingPod {
 /// The node of a `local-path` volume, or of a static one that is backed up.
 fn node_of(volume: &PersistentVolume) -> Option<&str> {
     if is_ours(volume) {
-        return annotation(&volume.metadata, NODE_ANNOTATION);
+        return annotation(&volume.metadata, keys::VOLUME_NODE);
     }
     static_volume::locate(volume).ok().map(|(node, _)| node)
 }

@@ -21,19 +21,16 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, DeleteOptions, Error};
-use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
 use sampan_replication::host::{data_path, volume_at};
 use sampan_replication::resource::{NAME_PREFIX, NODE_LABEL_PREFIX, ReplicatedVolume, Spec};
-use sampan_volumes::local_storage::{NODE_ANNOTATION, PROVISIONED_BY};
+use sampan_types::keys;
+use sampan_volumes::local_storage::PROVISIONED_BY;
 use serde_json::json;
 
 pub use lag::Lag;
 pub use lifecycle::is_deletion_wanted;
 
 pub const CLASS: &str = "replicated";
-pub const PROVISIONER: &str = "sampan.io/replicated";
-/// Keeps a ReplicatedVolume while a PersistentVolume refers to it, and until its nodes have deleted their copies.
-const FINALIZER: &str = "sampan.io/replicas";
 /// The values of a Node's label for a volume.
 const MOUNTED: &str = "mounted";
 const COPY: &str = "copy";
@@ -44,7 +41,7 @@ pub async fn bootstrap(client: &Client) -> Result<(), Error> {
         return Ok(());
     }
     let class = json!({
-        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": CLASS}, "provisioner": PROVISIONER,
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": CLASS}, "provisioner": keys::REPLICATED_PROVISIONER,
         "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
     });
     client
@@ -56,7 +53,7 @@ pub async fn bootstrap(client: &Client) -> Result<(), Error> {
 /// Existing volumes go on working.
 pub async fn remove_class(client: &Client) -> Result<(), Error> {
     match client.get_opt::<StorageClass>(None, CLASS).await? {
-        Some(class) if class.provisioner == PROVISIONER => {
+        Some(class) if class.provisioner == keys::REPLICATED_PROVISIONER => {
             client
                 .delete::<StorageClass>(None, CLASS, &DeleteOptions::default())
                 .await
@@ -67,7 +64,8 @@ pub async fn remove_class(client: &Client) -> Result<(), Error> {
 
 /// The ReplicatedVolume that a PersistentVolume refers to.
 pub fn name_in(volume: &PersistentVolume) -> Option<&str> {
-    annotation(&volume.metadata, PROVISIONED_BY).filter(|by| *by == PROVISIONER)?;
+    annotation(&volume.metadata, PROVISIONED_BY)
+        .filter(|by| *by == keys::REPLICATED_PROVISIONER)?;
     volume_at(volume.spec.as_ref()?.local.as_ref()?.path.as_ref())
 }
 
@@ -81,19 +79,22 @@ pub fn new_volume(id: &str, spec: Spec) -> ReplicatedVolume {
         ..ReplicatedVolume::default()
     };
     volume.metadata.name = Some(format!("{NAME_PREFIX}{id}"));
-    volume.metadata.finalizers = Some(vec![FINALIZER.to_owned()]);
+    volume.metadata.finalizers = Some(vec![keys::REPLICAS_FINALIZER.to_owned()]);
     volume
 }
 
 /// Makes a PersistentVolume that is yet to be created refer to `volume`.
 pub fn refer(persistent: &mut PersistentVolume, volume: &ReplicatedVolume) {
     let annotations = persistent.metadata.annotations.get_or_insert_default();
-    annotations.insert(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned());
     annotations.insert(
-        NODE_ANNOTATION.to_owned(),
+        PROVISIONED_BY.to_owned(),
+        keys::REPLICATED_PROVISIONER.to_owned(),
+    );
+    annotations.insert(
+        keys::VOLUME_NODE.to_owned(),
         volume.primary().unwrap_or_default().to_owned(),
     );
-    annotations.remove(MOVED_TO_ANNOTATION);
+    annotations.remove(keys::MOVED_TO);
 
     let on_primary = json!({"key": format!("{NODE_LABEL_PREFIX}{}", volume.name()), "operator": "In", "values": [MOUNTED]});
     let spec = persistent.spec.get_or_insert_default();

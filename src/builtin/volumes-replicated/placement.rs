@@ -3,10 +3,10 @@
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::annotation;
 use sampan_kubelet::pod;
-use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Move, Presence, has_quorum_without};
 use sampan_replication::resource::{MAX_VOLUMES, Phase, ReplicatedVolume};
+use sampan_types::keys;
 use sampan_volumes::local_storage::SELECTED_NODE;
 
 use super::cluster::{Cluster, is_left_behind, node_of};
@@ -138,7 +138,7 @@ impl<'a> Placement<'a> {
         // A command that holds the volume has stopped its Pods, and their replacements only wait.
         let is_held = cluster
             .persistent_volume(volume)
-            .is_some_and(|one| annotation(&one.metadata, HOLD_ANNOTATION).is_some());
+            .is_some_and(|one| annotation(&one.metadata, keys::HOLD).is_some());
         let mut users = cluster.pods_of(volume);
         users.retain(|pod| self.occupied_by(pod) == volume.primary());
         Move::towards(assignment, primary, standby).filter(|step| match step {

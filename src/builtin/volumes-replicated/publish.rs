@@ -8,8 +8,9 @@ use sampan_client::{Client, DeleteOptions, Error, ObjectKey, Patch, Recorder, op
 use sampan_kubelet::pod;
 use sampan_replication::protocol::State;
 use sampan_replication::resource::{NODE_LABEL_PREFIX, Phase, ReplicatedVolume};
+use sampan_types::keys;
 use sampan_volumes::local_storage::controller::persistent_volume;
-use sampan_volumes::local_storage::{NODE_ANNOTATION, is_reclaimed};
+use sampan_volumes::local_storage::is_reclaimed;
 use sampan_volumes::sharing;
 use serde_json::json;
 
@@ -163,9 +164,8 @@ async fn update_node_and_size(
                 .as_ref()
                 .and_then(|spec| spec.capacity.as_ref()),
         );
-    if has_grown || annotation(&persistent.metadata, NODE_ANNOTATION) != Some(&primary.node) {
-        let metadata =
-            json!({"uid": persistent.metadata.uid, "annotations": {NODE_ANNOTATION: primary.node}});
+    if has_grown || annotation(&persistent.metadata, keys::VOLUME_NODE) != Some(&primary.node) {
+        let metadata = json!({"uid": persistent.metadata.uid, "annotations": {keys::VOLUME_NODE: primary.node}});
         let patch = Patch::Merge(
             json!({"metadata": metadata, "spec": if has_grown { capacity.clone() } else { json!({}) }}),
         );

@@ -7,6 +7,7 @@ use sampan_replication::health::Health;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Decision, Move};
 use sampan_replication::resource::{Phase, Spec};
+use sampan_types::keys;
 use serde_json::{Value, from_value, json};
 
 use super::cluster::Cluster;
@@ -438,7 +439,7 @@ fn a_snapshot_is_advised_in_place_of_a_standby_that_is_older() {
         let status = json!({"position": {"generation": 0, "sequence": 20}}).to_string();
         let annotations = &mut cluster.persistent_volumes[0].metadata.annotations;
         let annotations = annotations.get_or_insert_default();
-        annotations.insert(sampan_volumes::STATUS_ANNOTATION.to_owned(), status);
+        annotations.insert(keys::BACKUP_STATUS.to_owned(), status);
 
         let mut volume = cluster.volumes[0].clone();
         volume.status.replication.as_mut().unwrap().in_sync = false;

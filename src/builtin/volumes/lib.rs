@@ -15,11 +15,9 @@ use sampan_client::ObjectKey;
 use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::claims_of;
 use sampan_kubelet::pod;
-pub use sampan_kubelet::volumes::hold::RECOVER_ANNOTATION;
+use sampan_types::keys;
 
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
-/// On a PersistentVolume: how its backups went.
-pub const STATUS_ANNOTATION: &str = "sampan.io/backup-status";
 /// Beside the directories of volumes.
 pub const REPLACED: &str = sampan_config::VOLUME_REPLACED_DIRECTORY;
 

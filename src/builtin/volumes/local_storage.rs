@@ -25,15 +25,14 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Reconciler, unless_gone};
+use sampan_types::keys::{self, READ_WRITE_MANY};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::SYSTEM_NAMESPACE;
-use crate::is_enabled;
 use crate::sharing::is_shared;
+use crate::{SYSTEM_NAMESPACE, is_enabled};
 
 pub const CLASS: &str = "local-path";
-pub const PROVISIONER: &str = "sampan.io/local-path";
 /// What StorageClasses written for k3s name.
 const K3S_PROVISIONER: &str = "rancher.io/local-path";
 const IS_DEFAULT: [&str; 2] = [
@@ -43,12 +42,6 @@ const IS_DEFAULT: [&str; 2] = [
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const WANTED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// On a PersistentVolume.
-pub const NODE_ANNOTATION: &str = "sampan.io/node";
-/// On a StorageClass: `true` accepts `ReadWriteMany` claims, whose Pods then all run on one node.
-const SHARING_ANNOTATION: &str = "sampan.io/read-write-many";
-/// On a Node: its [`Report`].
-pub const REPORT_ANNOTATION: &str = "sampan.io/local-volumes";
 /// The ConfigMap through which a server's `--default-local-storage-path` reaches the nodes.
 const CONFIG: &str = "sampan-local-storage";
 const CONFIG_KEY: &str = "path";
@@ -63,7 +56,7 @@ struct Report {
 
 impl Report {
     fn of(node: &Node) -> Self {
-        let text = annotation(&node.metadata, REPORT_ANNOTATION);
+        let text = annotation(&node.metadata, keys::LOCAL_VOLUMES);
         serde_json::from_str(text.unwrap_or_default()).unwrap_or_default()
     }
 }
@@ -83,7 +76,7 @@ pub async fn bootstrap(client: &Client, path: Option<&Path>) -> Result<(), Error
         let class = json!({
             "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
             "metadata": {"name": CLASS, "annotations": {IS_DEFAULT[0]: (!all.iter().any(is_default)).to_string()}},
-            "provisioner": PROVISIONER, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
+            "provisioner": keys::LOCAL_PATH_PROVISIONER, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         });
         client
             .create_raw(&target_of::<StorageClass>(None, None), class)
@@ -111,7 +104,7 @@ pub async fn bootstrap(client: &Client, path: Option<&Path>) -> Result<(), Error
 /// A default class that nothing serves would capture the claims meant for our replacement. Volumes stay.
 pub async fn remove_class(client: &Client) -> Result<(), Error> {
     match client.get::<StorageClass>(None, CLASS).await {
-        Ok(class) if class.provisioner == PROVISIONER => {
+        Ok(class) if class.provisioner == keys::LOCAL_PATH_PROVISIONER => {
             client
                 .delete::<StorageClass>(None, CLASS, &DeleteOptions::default())
                 .await
@@ -129,7 +122,7 @@ struct UnprovisionedClaim {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Unsupported {
     #[error(
-        "a local-path volume is on one node; use the access mode ReadWriteOnce or ReadWriteOncePod, or share it among Pods on that node: annotate the StorageClass with {SHARING_ANNOTATION}=true"
+        "a local-path volume is on one node; use the access mode ReadWriteOnce or ReadWriteOncePod, or share it among Pods on that node: annotate the StorageClass with {READ_WRITE_MANY}=true"
     )]
     AccessMode,
     #[error("a local-path volume is a directory; use volumeMode Filesystem")]
@@ -148,7 +141,7 @@ impl UnprovisionedClaim {
     /// The node that the scheduler has chosen.
     fn node(&self) -> Result<&str, Unsupported> {
         let spec = self.claim.spec.clone().unwrap_or_default();
-        if is_shared(&self.claim) && !is_enabled(&self.class.metadata, SHARING_ANNOTATION) {
+        if is_shared(&self.claim) && !is_enabled(&self.class.metadata, READ_WRITE_MANY) {
             return Err(Unsupported::AccessMode);
         }
         if spec.volume_mode.as_deref() == Some("Block") {
@@ -179,12 +172,12 @@ pub fn awaited_provisioner(claim: &PersistentVolumeClaim) -> Option<&str> {
 fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
     matches!(
         awaited_provisioner(claim),
-        Some(PROVISIONER | K3S_PROVISIONER)
+        Some(keys::LOCAL_PATH_PROVISIONER | K3S_PROVISIONER)
     )
 }
 
 pub fn is_ours(volume: &PersistentVolume) -> bool {
-    annotation(&volume.metadata, PROVISIONED_BY) == Some(PROVISIONER)
+    annotation(&volume.metadata, PROVISIONED_BY) == Some(keys::LOCAL_PATH_PROVISIONER)
 }
 
 fn is_to_be_deleted(volume: &PersistentVolume) -> bool {
@@ -221,15 +214,15 @@ async fn observe(api: &Reconciler) -> (Vec<UnprovisionedClaim>, Vec<Arc<Persiste
     // A `local-path` class of the user's own means that the real provisioner is installed.
     let stands_in = classes
         .get(None, CLASS)
-        .is_some_and(|class| class.provisioner == PROVISIONER);
+        .is_some_and(|class| class.provisioner == keys::LOCAL_PATH_PROVISIONER);
     let pending = claims.into_iter().filter_map(|claim| {
         let name = annotation(&claim.metadata, "volume.beta.kubernetes.io/storage-class");
         let class = classes.get(
             None,
             name.or(claim.spec.as_ref()?.storage_class_name.as_deref())?,
         )?;
-        let is_served =
-            class.provisioner == PROVISIONER || (stands_in && class.provisioner == K3S_PROVISIONER);
+        let is_served = class.provisioner == keys::LOCAL_PATH_PROVISIONER
+            || (stands_in && class.provisioner == K3S_PROVISIONER);
         is_served.then_some(UnprovisionedClaim { claim, class })
     });
     (pending.collect(), volumes)

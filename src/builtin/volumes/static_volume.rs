@@ -2,23 +2,18 @@
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
 use sampan_client::nodes::annotation;
+use sampan_types::keys::{BACKUP, VOLUME_NODE};
 
 use crate::is_enabled;
-use crate::local_storage::NODE_ANNOTATION;
-
-/// On a claim: `false` opts out. On a static PersistentVolume: `true` opts in.
-pub const ENABLED_ANNOTATION: &str = "sampan.io/backup";
 
 /// Why a PersistentVolume is not backed up. Each message follows the volume's name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotCovered {
     #[error("is not a local-path volume")]
     NoDirectory,
-    #[error(
-        "is a static volume; to include it, annotate the PersistentVolume with {ENABLED_ANNOTATION}=true"
-    )]
+    #[error("is a static volume; to include it, annotate the PersistentVolume with {BACKUP}=true")]
     NotOptedIn,
-    #[error("is not pinned to one node; annotate the PersistentVolume with {NODE_ANNOTATION}=NODE")]
+    #[error("is not pinned to one node; annotate the PersistentVolume with {VOLUME_NODE}=NODE")]
     NoNode,
 }
 
@@ -33,10 +28,10 @@ pub fn locate(object: &PersistentVolume) -> Result<(&str, &str), NotCovered> {
     let path = local
         .or(spec.host_path.as_ref().map(|host| &host.path))
         .ok_or(NotCovered::NoDirectory)?;
-    if !is_enabled(&object.metadata, ENABLED_ANNOTATION) {
+    if !is_enabled(&object.metadata, BACKUP) {
         return Err(NotCovered::NotOptedIn);
     }
-    let node = annotation(&object.metadata, NODE_ANNOTATION).or_else(|| pinned_node(spec));
+    let node = annotation(&object.metadata, VOLUME_NODE).or_else(|| pinned_node(spec));
     Ok((node.ok_or(NotCovered::NoNode)?, path))
 }
 

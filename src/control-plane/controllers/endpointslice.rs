@@ -15,8 +15,8 @@ use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::site::CUT_OFF_ANNOTATION;
 use sampan_client::{Change, Lister, ObjectKey, nodes};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use crate::backends::{self, Family};
@@ -200,7 +200,7 @@ fn plan_family(observed: &Observed, family: Family, plan: &mut Plan) {
             let listed = cut_off_list(&content, &cut_off);
             let mut slice = new_slice(service, family, &labels, content);
             slice.metadata.annotations =
-                listed.map(|uids| [(CUT_OFF_ANNOTATION.to_owned(), uids)].into());
+                listed.map(|uids| [(keys::CUT_OFF_PODS.to_owned(), uids)].into());
             plan.push(Action::create(&slice));
         }
     }
@@ -209,7 +209,7 @@ fn plan_family(observed: &Observed, family: Family, plan: &mut Plan) {
     }
 }
 
-/// The value of [`CUT_OFF_ANNOTATION`] for a slice, given the UIDs of all pods that are cut off.
+/// The value of [`keys::CUT_OFF_PODS`] for a slice, given the UIDs of all pods that are cut off.
 fn cut_off_list(content: &packing::Group, cut_off: &BTreeSet<&str>) -> Option<String> {
     let endpoints = content.endpoints.iter();
     let uids = endpoints.filter_map(|endpoint| endpoint.target_ref.as_ref()?.uid.as_deref());
@@ -402,8 +402,8 @@ pub(crate) fn update(
     if let Some(difference) = json::difference(&old_labels, &json::to_value(labels)) {
         change["metadata"] = json!({"labels": difference});
     }
-    if nodes::annotation(&old.metadata, CUT_OFF_ANNOTATION) != cut_off {
-        change["metadata"]["annotations"] = json!({CUT_OFF_ANNOTATION: cut_off});
+    if nodes::annotation(&old.metadata, keys::CUT_OFF_PODS) != cut_off {
+        change["metadata"]["annotations"] = json!({keys::CUT_OFF_PODS: cut_off});
     }
     let key = ObjectKey::of(&old.metadata);
     (change != Value::Object(serde_json::Map::new()))

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, Informers, Patch};
+use sampan_cluster::ca_rotation::PublishedRotation;
 use sampan_cluster::ca_rotation::node::NodeAuthorities;
-use sampan_cluster::ca_rotation::{NODE_ANNOTATION, PublishedRotation};
 use sampan_cluster::info::{self, ClusterInfo};
 use sampan_cluster::servers::Servers;
 use sampan_kubelet::volumes::token::TokenKey;
 use sampan_net::CertificateChecker;
 use sampan_pki::ServerPki;
 use sampan_pki::rotation::Phase;
+use sampan_types::keys;
 use sampan_util::{Backoff, Shutdown, task};
 use serde_json::json;
 use tokio::sync::watch;
@@ -157,7 +158,7 @@ impl Follower {
             certificates.is_empty() && tokens == 0,
             "the certificates {certificates:?} and {tokens} tokens of Pods are not reissued yet"
         );
-        let annotations = json!({NODE_ANNOTATION: rotation.stage.to_string()});
+        let annotations = json!({keys::CA_ROTATION: rotation.stage.to_string()});
         let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
         loop {
             self.client.patch::<Node>(None, &self.node, &patch).await?;

@@ -11,6 +11,7 @@ use sampan_config::Settings;
 use sampan_dns::config::ClusterDns;
 use sampan_dns::docker::{ClientLookup, DockerClient};
 use sampan_dns::forward::Upstreams;
+use sampan_types::keys;
 
 use super::{
     Cleanup, Component, Context, Disable, Grant, Identity, Instance, Role, addon, network, proxy,
@@ -46,9 +47,7 @@ pub(super) const COMPONENT: Component = Component {
     ]),
     disable: Disable::ByName {
         aliases: &["coredns"],
-        cleanup: Cleanup::OnEveryNode(|node| {
-            addon::remove_report(node, sampan_client::nodes::DNS_ANNOTATION)
-        }),
+        cleanup: Cleanup::OnEveryNode(|node| addon::remove_report(node, keys::DNS_ADDRESSES)),
     },
     bootstrap: Some(|client, settings| Box::pin(create_service(client, settings))),
     health: None,

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::Node;
-use sampan_client::node_trust::BOUND_ANNOTATION;
 use sampan_client::{Client, ListParams, nodes};
 use sampan_cluster::lost_nodes::Detector;
 use sampan_config::Settings;
@@ -13,6 +12,7 @@ use sampan_config::settings::NodeFailover;
 use sampan_controllers::DEFAULT_NODE_GRACE_PERIOD;
 use sampan_failover::{NOT_READY, UNREACHABLE, controller};
 use sampan_store::Role as ServerRole;
+use sampan_types::keys;
 use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
 
@@ -121,7 +121,7 @@ pub(super) async fn expected_kubelets(
         return BTreeMap::new();
     }
     let kubelet = |node: Node| {
-        nodes::annotation(&node.metadata, BOUND_ANNOTATION)?;
+        nodes::annotation(&node.metadata, keys::BOUND_CERTIFICATES)?;
         let address = SocketAddr::new(
             *nodes::addresses(&node).last()?,
             sampan_kubelet::Settings::DEFAULT_PORT,

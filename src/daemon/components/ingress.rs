@@ -4,12 +4,12 @@ use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use sampan_ingress::controller::LoadBalancer;
+use sampan_ingress::controller::{self, LoadBalancer};
 use sampan_ingress::metrics::Metrics;
-use sampan_ingress::{class, controller, node};
-use sampan_util::metrics::family::Family;
-
+use sampan_ingress::{class, node};
 use sampan_network::plan::ingress_address;
+use sampan_types::keys;
+use sampan_util::metrics::family::Family;
 
 use super::addon::{self, EVENTS};
 use super::{
@@ -73,9 +73,7 @@ pub(super) const COMPONENT: Component = Component {
     }]),
     disable: Disable::ByName {
         aliases: &["traefik"],
-        cleanup: Cleanup::OnEveryNode(|node| {
-            addon::remove_report(node, sampan_ingress::PORTS_ANNOTATION)
-        }),
+        cleanup: Cleanup::OnEveryNode(|node| addon::remove_report(node, keys::INGRESS_PORTS)),
     },
     bootstrap: Some(|client, _| {
         Box::pin(async {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use sampan_types::keys;
 use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes::local_storage::{self, controller, node};
 use sampan_volumes_backup::repository::control::Reserve;
@@ -32,8 +33,8 @@ pub(super) const COMPONENT: Component = Component {
     disable: Disable::ByName {
         aliases: &[],
         cleanup: Cleanup::OnEveryNode(|node| {
-            addon::remove_report(node, local_storage::inventory::ANNOTATION)?;
-            addon::remove_report(node, local_storage::REPORT_ANNOTATION)
+            addon::remove_report(node, keys::UNUSED_VOLUMES)?;
+            addon::remove_report(node, keys::LOCAL_VOLUMES)
         }),
     },
     bootstrap: Some(|client, settings| {

@@ -15,8 +15,8 @@ use sampan_apiserver::auth::revocation::Revocations;
 use sampan_apiserver::auth::union::Union;
 use sampan_apiserver::auth::{ChangeHandler, ObjectChange, ObjectSource};
 use sampan_apiserver::request::{Attributes, Authorizer, Decision, ResourceAttributes};
-use sampan_client::node_trust::{self, BOUND_ANNOTATION, NodeTrust, extra};
-use sampan_client::nodes::DNS_ANNOTATION;
+use sampan_client::node_trust::{self, NodeTrust, extra};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 const KUBELET: &str = "system:node:own";
@@ -286,7 +286,7 @@ fn expand(lines: &[&str]) -> BTreeSet<String> {
 }
 
 fn current_node() -> Value {
-    json!({BOUND_ANNOTATION: "true", DNS_ANNOTATION: "10.42.1.1:53"})
+    json!({keys::BOUND_CERTIFICATES: "true", keys::DNS_ADDRESSES: "10.42.1.1:53"})
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Addresses for LoadBalancer Services.
 
-use sampan_addons::servicelb::{self, controller, node};
+use sampan_addons::servicelb::{controller, node};
+use sampan_types::keys;
 
 use super::addon::{self, EVENTS};
 use super::{Cleanup, Component, Context, Disable, Grant, Host as _, Identity, Instance, Role};
@@ -20,9 +21,9 @@ pub(super) const COMPONENT: Component = Component {
     disable: Disable::ByName {
         aliases: &[],
         cleanup: Cleanup::OnEveryNode(|node| {
-            addon::remove_report(node, servicelb::REPORT_ANNOTATION)?;
-            addon::remove_report(node, servicelb::POOL_ANNOTATION)?;
-            addon::remove_report(node, sampan_client::nodes::OTHER_ADDRESSES_ANNOTATION)
+            addon::remove_report(node, keys::LOAD_BALANCER_PORTS)?;
+            addon::remove_report(node, keys::LOAD_BALANCER_POOL)?;
+            addon::remove_report(node, keys::LOAD_BALANCER_OTHER_ADDRESSES)
         }),
     },
     bootstrap: None,
@@ -64,7 +65,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
 async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
     let settings = controller::Settings {
         pool: context.host.settings.lb_pool.clone(),
-        ingress_annotation: sampan_ingress::PORTS_ANNOTATION,
+        ingress_annotation: keys::INGRESS_PORTS,
     };
     addon::start(context, move |client, stop| {
         controller::run(client, settings.clone(), stop)

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::annotation;
-use sampan_client::site::UNREACHABLE_ANNOTATION;
 use sampan_client::{Client, Informers, ListParams, Lister, Patch};
 use sampan_config::Settings;
 use sampan_ops::check::{Finding, Severity};
 use sampan_reasons::checks::{self, CheckResult};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::json;
 
@@ -63,7 +63,7 @@ fn findings(used: u64, allowance: u64) -> Vec<Finding> {
     reached.map(finding).collect()
 }
 
-/// The value of [`UNREACHABLE_ANNOTATION`] according to the node's own checks.
+/// The value of [`keys::UNREACHABLE_NODES`] according to the node's own checks.
 fn unreachable_nodes(node: &Node) -> Option<String> {
     let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
     let condition = conditions.find(|condition| condition.type_ == checks::CONDITION)?;
@@ -77,15 +77,15 @@ fn unreachable_nodes(node: &Node) -> Option<String> {
     (!names.is_empty()).then(|| Vec::from_iter(names).join(","))
 }
 
-/// Keeps [`UNREACHABLE_ANNOTATION`] current until shutdown.
+/// Keeps [`keys::UNREACHABLE_NODES`] current until shutdown.
 pub(super) async fn publish_unreachable(client: Client, name: String, shutdown: Shutdown) {
     let own = ListParams::fields(format!("metadata.name={name}"));
     let nodes = Informers::new(client.clone(), shutdown.clone()).lister_with::<Node>(None, own);
     let patch_for = |nodes: &Lister<Node>| {
         let node = nodes.get(None, &name)?;
         let wanted = unreachable_nodes(&node);
-        let is_outdated = annotation(&node.metadata, UNREACHABLE_ANNOTATION) != wanted.as_deref();
-        is_outdated.then(|| json!({"metadata": {"annotations": {UNREACHABLE_ANNOTATION: wanted}}}))
+        let is_outdated = annotation(&node.metadata, keys::UNREACHABLE_NODES) != wanted.as_deref();
+        is_outdated.then(|| json!({"metadata": {"annotations": {keys::UNREACHABLE_NODES: wanted}}}))
     };
     let publish = async {
         loop {

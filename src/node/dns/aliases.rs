@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Service;
 use sampan_client::ObjectKey;
 use sampan_client::nodes::annotation;
+use sampan_types::keys;
 
 use crate::records::{Records, ServiceKind};
 
-/// On a Service: its aliases, separated by commas.
-pub const ALIASES_ANNOTATION: &str = "sampan.io/dns-aliases";
 const MAX_ALIASES: usize = 64;
 /// Leaves space for the namespace and the cluster's domain in a name of 253 bytes.
 const MAX_ALIAS_BYTES: usize = 160;
@@ -28,7 +27,7 @@ pub(crate) struct Aliases(HashMap<ObjectKey, BTreeSet<ObjectKey>>);
 
 impl Aliases {
     pub(crate) fn add(&mut self, key: &ObjectKey, service: &Service) {
-        let list = annotation(&service.metadata, ALIASES_ANNOTATION).unwrap_or_default();
+        let list = annotation(&service.metadata, keys::DNS_ALIASES).unwrap_or_default();
         let aliases = list
             .split(',')
             .map(str::trim)

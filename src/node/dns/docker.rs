@@ -13,16 +13,13 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::ObjectKey;
 use sampan_client::nodes::annotation;
+use sampan_types::keys;
 
 use crate::aliases::{hides_service, is_valid_alias};
 use crate::answer::{Reply, addresses};
 use crate::name::below;
 use crate::records::{Records, ServiceKind};
 
-/// On a Service: its names as `NETWORK/NAME`, separated by commas. A plain `NAME` is for its whole namespace.
-pub const NAMES_ANNOTATION: &str = "docker.sampan.io/names";
-/// Only namespaces with this label share networks, as in the NetworkPolicies of those.
-const PROJECT_LABEL: &str = "compose.sampan.io/project";
 /// Every node holds the names of every Service, whoever wrote them. This is enough for 64 aliases on 7 networks.
 const MAX_NAMES: usize = 1024;
 
@@ -58,13 +55,13 @@ struct Holder {
 pub(crate) struct DockerNames {
     /// By lower-case name.
     holders: HashMap<String, Vec<Holder>>,
-    /// The namespaces that have the [`PROJECT_LABEL`].
+    /// The namespaces that have the [`keys::COMPOSE_PROJECT`].
     projects: HashSet<String>,
 }
 
 impl DockerNames {
     pub(crate) fn add(&mut self, key: &ObjectKey, service: &Service) {
-        let list = annotation(&service.metadata, NAMES_ANNOTATION).unwrap_or_default();
+        let list = annotation(&service.metadata, keys::DOCKER_NAMES).unwrap_or_default();
         if list.split(',').nth(MAX_NAMES).is_some() {
             tracing::warn!(service = %key, "ignoring Docker names beyond the first {MAX_NAMES}");
         }
@@ -92,7 +89,7 @@ impl DockerNames {
     pub(crate) fn set_namespace(&mut self, metadata: &ObjectMeta, exists: bool) {
         let name = metadata.name.clone().unwrap_or_default();
         let labels = metadata.labels.as_ref();
-        if exists && labels.is_some_and(|labels| labels.contains_key(PROJECT_LABEL)) {
+        if exists && labels.is_some_and(|labels| labels.contains_key(keys::COMPOSE_PROJECT)) {
             self.projects.insert(name);
         } else {
             self.projects.remove(&name);

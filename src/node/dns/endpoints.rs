@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_client::{Client, Error, ListParams, Reconcile, Reconciler, nodes};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 
 use crate::publish::{self, NAMESPACE, SERVICE};
@@ -19,12 +20,12 @@ pub(crate) async fn run(client: Client, stop: Shutdown) {
 }
 
 pub(crate) fn is_of_leader(slice: &EndpointSlice) -> bool {
-    nodes::annotation(&slice.metadata, nodes::DNS_LEADER_MARK).is_some()
+    nodes::annotation(&slice.metadata, keys::WRITTEN_BY_LEADER).is_some()
 }
 
 /// A node may report only addresses of its own.
 fn reported(node: &Node) -> Vec<SocketAddr> {
-    let report = nodes::annotation(&node.metadata, nodes::DNS_ANNOTATION).unwrap_or_default();
+    let report = nodes::annotation(&node.metadata, keys::DNS_ADDRESSES).unwrap_or_default();
     let addresses = report.split(',').filter_map(|text| text.parse().ok());
     addresses
         .filter(|address: &SocketAddr| nodes::owns_address(node, address.ip()))
@@ -47,7 +48,7 @@ impl Reconcile for Endpoints {
         for node in api.follow::<Node>(has_report).await.list(None) {
             for mut slice in publish::slices(&node, &reported(&node)) {
                 slice.metadata.annotations =
-                    Some([(nodes::DNS_LEADER_MARK.to_owned(), "true".to_owned())].into());
+                    Some([(keys::WRITTEN_BY_LEADER.to_owned(), "true".to_owned())].into());
                 wanted.insert(publish::name_of(&slice).to_owned(), slice);
             }
         }
@@ -76,7 +77,7 @@ mod tests {
         let report =
             "10.42.1.1:53,10.42.0.1:53,192.0.2.2:10053,192.0.2.9:53,[fd00:1::1]:53,nonsense";
         let node = json!({
-            "metadata": {"name": "b", "annotations": {nodes::DNS_ANNOTATION: report}},
+            "metadata": {"name": "b", "annotations": {keys::DNS_ADDRESSES: report}},
             "spec": {"podCIDRs": ["10.42.1.0/24", "fd00:1::/64"]},
             "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]},
         });

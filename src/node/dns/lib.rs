@@ -24,7 +24,7 @@ mod recent;
 pub mod records;
 pub mod server;
 
-pub use aliases::{ALIASES_ANNOTATION, is_valid_alias};
+pub use aliases::is_valid_alias;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -14,10 +14,11 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use sampan_client::nodes::{self, DNS_ANNOTATION, OwnNode};
+use sampan_client::nodes::{self, OwnNode};
 use sampan_client::{
     Client, DeleteOptions, Error, Informers, ListParams, Lister, Patch, Reconcile, Reconciler,
 };
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::json;
 
@@ -75,7 +76,9 @@ struct Publisher<'a> {
 impl Reconcile for Publisher<'_> {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
         let report = Vec::from_iter(self.listen.iter().map(ToString::to_string)).join(",");
-        self.node.annotate(DNS_ANNOTATION, Some(&report)).await?;
+        self.node
+            .annotate(keys::DNS_ADDRESSES, Some(&report))
+            .await?;
         let Some(node) = self.node.get().await else {
             return Ok(());
         };
@@ -112,7 +115,7 @@ impl Publisher<'_> {
 
     /// Without the report, an older version that takes over after a rollback may write its slices again.
     async fn withdraw(&self, node_client: &Client) -> Result<(), Error> {
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {DNS_ANNOTATION: null}}}));
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {keys::DNS_ADDRESSES: null}}}));
         node_client
             .patch::<Node>(None, &self.node.name, &patch)
             .await?;

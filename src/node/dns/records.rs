@@ -11,10 +11,11 @@ use parking_lot::RwLock;
 use sampan_client::nodes::annotation;
 use sampan_client::site::{LocalNodes, cut_off_endpoints};
 use sampan_client::{Change, Informers, Lister, ObjectKey};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use sampan_util::memory::Shrink as _;
 
-use crate::aliases::{ALIASES_ANNOTATION, Aliases};
+use crate::aliases::Aliases;
 use crate::config::Config;
 use crate::docker::DockerNames;
 use crate::name::address_label;
@@ -39,7 +40,7 @@ pub enum ServiceKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     pub kind: ServiceKind,
-    /// It has the [`ALIASES_ANNOTATION`], even an empty one.
+    /// It has the [`keys::DNS_ALIASES`], even an empty one.
     pub has_aliases: bool,
     pub ports: Vec<Port>,
 }
@@ -294,7 +295,7 @@ fn read_service(service: &v1::Service) -> Service {
     });
     Service {
         kind: kind_of(spec),
-        has_aliases: annotation(&service.metadata, ALIASES_ANNOTATION).is_some(),
+        has_aliases: annotation(&service.metadata, keys::DNS_ALIASES).is_some(),
         ports: ports.collect(),
     }
 }

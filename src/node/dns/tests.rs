@@ -11,6 +11,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_client::testing::FakeServer;
+use sampan_types::keys::DOCKER_NAMES;
 use serde_json::json;
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -345,7 +346,7 @@ async fn outside_names_resolve_before_the_api_server_answers() {
 async fn a_docker_name_is_never_repeated_to_another_client() {
     let (server, records, world) = bare_server(resolver().await).await;
     let mut db = service(json!({"clusterIP": "10.43.0.7"}), "db--address");
-    db.metadata.annotations = Some([(docker::NAMES_ANNOTATION.into(), "back/db".into())].into());
+    db.metadata.annotations = Some([(DOCKER_NAMES.into(), "back/db".into())].into());
     records.write().set_service(&db);
     server.set_synced();
     for _ in 0..3 {

@@ -1,15 +1,17 @@
 //! Pod admission: checks that a new pod fits on this node. The scheduler may have been wrong, and
 //! pods can be bound without it. Upstream counterpart: `lifecycle/predicate`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
+use sampan_api::is_extended_resource;
+use sampan_api::node_features::TCP_SEND_SYSCTLS;
+
 use crate::cgroup::resources::request;
 use crate::plan::{ResizePending, Verdict};
 use crate::plugins::dra::extended::is_backed;
 use crate::pod;
 use crate::qos::{Amounts, amount};
-use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
-use sampan_api::is_extended_resource;
-use sampan_api::node_features::TCP_SEND_SYSCTLS;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The node and the pods already admitted to it.
 pub struct NodeSnapshot<'a> {
@@ -264,6 +266,8 @@ fn taken_ports(pod: &Pod, room: &NodeSnapshot<'_>) -> Option<Verdict> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use sampan_types::keys;
+
     use super::*;
     use crate::fields::amounts;
     use crate::fixture::pod_of;
@@ -406,7 +410,7 @@ mod tests {
                 json!({flag: true, "containers": [], "securityContext": {"sysctls": sysctls}}),
             );
             pod.metadata.annotations =
-                Some([(crate::docker::SYSCTLS.into(), annotation.into())].into());
+                Some([(keys::DOCKER_SYSCTLS.into(), annotation.into())].into());
             assert_eq!(
                 unsafe_sysctl(&pod, allowed).is_none(),
                 expected,

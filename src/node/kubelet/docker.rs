@@ -15,21 +15,13 @@ use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use sampan_types::keys::{self, DOCKER_FILL_VOLUMES, DOCKER_GROUP_ADD};
 
 use crate::env::Environment;
 use crate::start::StartSequence;
 use crate::{pod, qos};
 use fill::FillTarget;
 use identity::{Identity, IdentityNames};
-
-/// On a Pod: the volumes to fill from the image while they are empty, separated by commas.
-pub const FILL_VOLUMES: &str = "docker.sampan.io/fill-volumes";
-/// On a Pod: `CONTAINER=USER[:GROUP]`, separated by commas. Replaces the image's `USER`.
-pub const USER: &str = "docker.sampan.io/user";
-/// On a Pod: `CONTAINER=GROUP`, separated by commas. Each adds a supplemental group.
-pub const GROUP_ADD: &str = "docker.sampan.io/group-add";
-/// On a Pod: `true` allows the sysctls of its own namespaces.
-pub const SYSCTLS: &str = "docker.sampan.io/sysctls";
 
 const IPC_SYSCTLS: [&str; 8] = [
     "kernel.msgmax",
@@ -56,10 +48,12 @@ pub(crate) enum Error {
         i32::MAX
     )]
     UnknownName { name: String, file: &'static str },
-    #[error("the annotation {GROUP_ADD} cannot be used with supplementalGroupsPolicy: Strict")]
+    #[error(
+        "the annotation {DOCKER_GROUP_ADD} cannot be used with supplementalGroupsPolicy: Strict"
+    )]
     StrictGroups,
     #[error(
-        "the annotation {FILL_VOLUMES} lists {0:?}, which is not a claim or an emptyDir volume of the Pod"
+        "the annotation {DOCKER_FILL_VOLUMES} lists {0:?}, which is not a claim or an emptyDir volume of the Pod"
     )]
     NotFillable(String),
     #[error("cannot fill volume {volume} from the image: {error}")]
@@ -87,10 +81,10 @@ pub fn is_namespaced_sysctl(name: &str, host_network: bool, host_ipc: bool) -> b
     (is_network && !host_network) || (is_ipc && !host_ipc)
 }
 
-/// Whether the Pod's [`SYSCTLS`] annotation covers this sysctl.
+/// Whether the Pod's [`keys::DOCKER_SYSCTLS`] annotation covers this sysctl.
 pub(crate) fn allows_sysctl(pod: &Pod, name: &str) -> bool {
     let host_ipc = pod::spec(pod).host_ipc == Some(true);
-    pod::annotation(pod, SYSCTLS) == Some("true")
+    pod::annotation(pod, keys::DOCKER_SYSCTLS) == Some("true")
         && is_namespaced_sysctl(name, pod::is_host_network(pod), host_ipc)
 }
 

@@ -1,23 +1,21 @@
-//! Lets an unprivileged container use the character devices of the `hostPath` volumes that its Pod's [`ANNOTATION`] lists.
+//! Lets an unprivileged container use the character devices of the `hostPath` volumes that its Pod's [`DEVICES`] lists.
 //!
 //! A bind mount shows a device, but the device cgroup refuses to open it. So such a mount is replaced by devices of the
 //! runtime. Those are fixed when a container is created, and it is restarted when one is plugged in again.
 //! See `docs/decisions/0410-host-devices.md`.
 
-use crate::pod;
-use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
-use sampan_cri::runtime::v1::{ContainerConfig, Device, Mount};
 use std::collections::{BTreeSet, HashMap};
-use std::fs;
-use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-/// On a Pod: names of volumes, separated by commas.
-pub const ANNOTATION: &str = "sampan.io/devices";
-/// On a container in the runtime: its [`DeviceKeys`] as JSON.
-const GRANTED: &str = "sampan.io/granted-devices";
+use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
+use sampan_cri::runtime::v1::{ContainerConfig, Device, Mount};
+use sampan_types::keys::{self, DEVICES};
+
+use crate::pod;
+
 /// Levels of directories below a volume. `/dev/bus/usb` has one.
 const MAX_DEPTH: usize = 3;
 /// The kernel opens a pseudo-terminal only through its own file system, and the device cgroup always allows it.
@@ -29,18 +27,18 @@ pub type DeviceKeys = BTreeSet<String>;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
-        "the annotation {ANNOTATION} lists {0:?}, which is not the name of a hostPath volume of the Pod"
+        "the annotation {DEVICES} lists {0:?}, which is not the name of a hostPath volume of the Pod"
     )]
     NotHostPath(String),
-    #[error("volume {0} is listed in {ANNOTATION}, which does not support subPathExpr")]
+    #[error("volume {0} is listed in {DEVICES}, which does not support subPathExpr")]
     SubPathExpr(String),
     #[error(
-        "{ANNOTATION} does not grant all of /dev: mount a device, or a directory such as /dev/dri"
+        "{DEVICES} does not grant all of /dev: mount a device, or a directory such as /dev/dri"
     )]
     WholeDev,
     #[error("there is no device at {} on this node; the container starts when it is plugged in", .0.display())]
     Absent(PathBuf),
-    #[error("{} is not a character device, which is all that a volume in {ANNOTATION} may hold", .0.display())]
+    #[error("{} is not a character device, which is all that a volume in {DEVICES} may hold", .0.display())]
     NotCharacterDevice(PathBuf),
     #[error("cannot read the device {}: {error}", path.display())]
     Read { path: PathBuf, error: io::Error },
@@ -68,9 +66,7 @@ impl HostDevice {
 }
 
 fn listed(pod: &Pod) -> impl Iterator<Item = &str> {
-    let names = pod::annotation(pod, ANNOTATION)
-        .unwrap_or_default()
-        .split(',');
+    let names = pod::annotation(pod, DEVICES).unwrap_or_default().split(',');
     names.map(str::trim).filter(|name| !name.is_empty())
 }
 
@@ -216,7 +212,9 @@ pub fn grant(devices: &[HostDevice], config: &mut ContainerConfig) {
         return;
     }
     let record = serde_json::json!(keys(devices)).to_string();
-    config.annotations.insert(GRANTED.to_owned(), record);
+    config
+        .annotations
+        .insert(keys::GRANTED_DEVICES.to_owned(), record);
 
     for device in devices {
         let container_path = device.container_path.to_string_lossy().into_owned();
@@ -240,7 +238,7 @@ pub fn grant(devices: &[HostDevice], config: &mut ContainerConfig) {
 
 /// What [`grant`] has recorded among a container's annotations.
 pub fn granted(annotations: &HashMap<String, String>) -> DeviceKeys {
-    let record = annotations.get(GRANTED);
+    let record = annotations.get(keys::GRANTED_DEVICES);
     record
         .and_then(|text| serde_json::from_str(text).ok())
         .unwrap_or_default()
@@ -264,7 +262,7 @@ mod tests {
             "containers": [{"name": "a", "volumeMounts": [mount]}],
             "volumes": [{"name": "v", "hostPath": {"path": path}}, {"name": "claim", "persistentVolumeClaim": {"claimName": "c"}}],
         }));
-        pod.metadata.annotations = Some([(ANNOTATION.to_owned(), annotation.to_owned())].into());
+        pod.metadata.annotations = Some([(DEVICES.to_owned(), annotation.to_owned())].into());
 
         let found = find(&pod, &pod::spec(&pod).containers[0], &mut |_| {});
         let mut config = ContainerConfig::default();

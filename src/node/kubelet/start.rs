@@ -1,14 +1,23 @@
 //! Starting containers, one after another. Upstream counterpart: `startContainer` of `kuberuntime`.
 
-use crate::config::{self, container, sandbox, security::Profiles};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
+use sampan_cri::runtime::v1::{
+    ContainerConfig, CreateContainerRequest, Mount, PodSandboxConfig, RemoveContainerRequest,
+    StartContainerRequest, StopContainerRequest,
+};
+use sampan_types::keys;
+use tokio::time::Duration;
+
+use crate::config::security::Profiles;
+use crate::config::{self, container, sandbox};
 use crate::context::Context;
 use crate::dirs::PodDirs;
 use crate::env::{EnvSources, Environment, environment};
 use crate::events::container_reference;
-use crate::hooks;
-use crate::host_devices;
 use crate::images::LocalImage;
-use crate::mounts::{self, image::DeclaredVolumes};
+use crate::mounts::image::DeclaredVolumes;
 use crate::objects::PodObjects;
 use crate::pod::{self, ContainerKind};
 use crate::runtime::features::{self, Feature, FeatureError};
@@ -18,14 +27,7 @@ use crate::updates::{self, RunKind};
 use crate::user_namespaces::{self, IdRange};
 use crate::volumes::{MountedVolumes, deadline};
 use crate::worker::disk::PodFileLock;
-use crate::{docker, env_file, hosts, resolv, strays, text};
-use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
-use sampan_cri::runtime::v1::{
-    ContainerConfig, CreateContainerRequest, Mount, PodSandboxConfig, RemoveContainerRequest,
-    StartContainerRequest, StopContainerRequest,
-};
-use std::sync::Arc;
-use tokio::time::Duration;
+use crate::{docker, env_file, hooks, host_devices, hosts, mounts, resolv, strays, text};
 
 /// Why a container did not start.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -335,7 +337,7 @@ impl StartSequence {
         container: &Container,
         config: &mut ContainerConfig,
     ) -> Result<(), String> {
-        if pod::annotation(&self.pod, host_devices::ANNOTATION).is_none() {
+        if pod::annotation(&self.pod, keys::DEVICES).is_none() {
             return Ok(());
         }
         let pod = Arc::clone(&self.pod);

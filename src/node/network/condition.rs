@@ -12,12 +12,12 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_api::site;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Lister, Patch};
+use sampan_types::keys;
 use sampan_util::{Backoff, Shutdown};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::Health;
-use crate::overlay::ANNOTATION;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
@@ -76,7 +76,7 @@ async fn annotate(client: &Client, nodes: &Lister<Node>, name: &str, health: &He
         let site_id = current.and_then(|report| Some(report.site?.id));
         let is_outdated = |nodes: &Lister<Node>| {
             let differs = |node: Arc<Node>| {
-                annotation(&node.metadata, ANNOTATION) != report.as_deref()
+                annotation(&node.metadata, keys::POD_NETWORK) != report.as_deref()
                     || annotation(&node.metadata, site::ANNOTATION) != site_id.as_deref()
             };
             report.is_some() && nodes.get(None, name).is_some_and(differs)
@@ -89,7 +89,7 @@ async fn annotate(client: &Client, nodes: &Lister<Node>, name: &str, health: &He
             tokio::task::yield_now().await;
             continue;
         }
-        let annotations = json!({ANNOTATION: report, site::ANNOTATION: site_id});
+        let annotations = json!({keys::POD_NETWORK: report, site::ANNOTATION: site_id});
         let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
         match client.patch::<Node>(None, name, &patch).await {
             Ok(node) => {

@@ -16,6 +16,7 @@ use sampan_netlink::nft::set::Key;
 use sampan_netlink::nft::{
     BaseChain, ChainType, Connection, Family, Hook, KeyType, Rule, Ruleset, Table, priority,
 };
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 
 use crate::attach::AttachError;
@@ -24,10 +25,6 @@ use crate::rules::{chain, guard_loopback, loopback};
 
 /// The CNI capability with which the runtime passes a Pod's annotations.
 pub(crate) const ANNOTATIONS_CAPABILITY: &str = "io.kubernetes.cri.pod-annotations";
-/// On a Pod: its Docker networks, separated by commas.
-const NETWORKS_ANNOTATION: &str = "docker.sampan.io/networks";
-/// On a Pod: the Service that has its names.
-const SERVICE_ANNOTATION: &str = "docker.sampan.io/service";
 
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_PORT: u16 = 53;
@@ -45,8 +42,10 @@ impl Membership {
     /// Returns `None` for a Pod that is on no Docker network.
     pub(crate) fn of(request: &Request) -> Option<Self> {
         let annotations = &request.config["runtimeConfig"][ANNOTATIONS_CAPABILITY];
-        let networks = annotations[NETWORKS_ANNOTATION].as_str()?.split(',');
-        let service = annotations[SERVICE_ANNOTATION].as_str().unwrap_or_default();
+        let networks = annotations[keys::DOCKER_NETWORKS].as_str()?.split(',');
+        let service = annotations[keys::DOCKER_SERVICE]
+            .as_str()
+            .unwrap_or_default();
         Some(Self {
             service: service.to_owned(),
             networks: networks.map(|name| name.trim().to_owned()).collect(),

@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 pub use uplink::Uplink;
 
-pub const ANNOTATION: &str = "sampan.io/pod-network";
 pub const VXLAN_PORT: u16 = 8472;
 pub const WIREGUARD_PORT: u16 = 51820;
 pub const VXLAN4_LINK: &str = "sampan-vx4";

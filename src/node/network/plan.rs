@@ -6,16 +6,14 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::link::Link;
 use sampan_netlink::nft::build::{TCP, UDP};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 
 use crate::ipam;
 use crate::overlay::paths::{LocalPathEnd, Paths, of_family};
 use crate::overlay::site::{Site, Unconfirmed};
-use crate::overlay::{ANNOTATION, OverlayReport, Uplink};
+use crate::overlay::{OverlayReport, Uplink};
 use crate::settings::Settings;
-
-/// Where a node's ingress lists its open ports, as `80,443,53/udp`.
-const INGRESS_PORTS_ANNOTATION: &str = "sampan.io/ingress-ports";
 
 /// The fields of a Node that routing depends on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +38,7 @@ pub struct NodeFacts {
 }
 
 fn ingress_ports(node: &Node) -> Vec<(u8, u16)> {
-    let listed = sampan_client::nodes::annotation(&node.metadata, INGRESS_PORTS_ANNOTATION);
+    let listed = sampan_client::nodes::annotation(&node.metadata, keys::INGRESS_PORTS);
     let parse = |text: &str| match text.strip_suffix("/udp") {
         Some(number) => Some((UDP, number.parse().ok()?)),
         None => Some((TCP, text.parse().ok()?)),
@@ -65,7 +63,7 @@ impl NodeFacts {
             let matching = addresses.into_iter().flatten().filter(|a| a.type_ == kind);
             matching.filter_map(|a| a.address.parse().ok()).collect()
         };
-        let report = sampan_client::nodes::annotation(&node.metadata, ANNOTATION);
+        let report = sampan_client::nodes::annotation(&node.metadata, keys::POD_NETWORK);
         let link = sampan_client::site::location(node).link;
         let mut facts = Self {
             name: node.metadata.name.clone().unwrap_or_default(),
@@ -215,7 +213,7 @@ mod tests {
         settings.use_interface_ips(vec![ip("172.16.0.1")]);
         let report = json!({"backend": "vxlan", "interfaceIps": ["172.16.0.2"], "segments": ["172.16.0.0/24"]});
         let there = json!({
-            "metadata": {"name": "there", "annotations": {ANNOTATION: report.to_string()}},
+            "metadata": {"name": "there", "annotations": {keys::POD_NETWORK: report.to_string()}},
             "spec": {"podCIDR": "10.42.1.0/24"},
             "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]},
         });

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::nodes;
 use sampan_netlink::nft::Family;
 use sampan_netlink::nft::build::{SCTP, TCP, UDP};
+use sampan_types::keys;
 
 use crate::settings::{Node, NodeTopology, OtherAddresses};
 
@@ -21,8 +22,6 @@ pub const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Set where another program is to serve a Service, or the endpoints of a slice.
 pub const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 pub const LABEL_HEADLESS: &str = "service.kubernetes.io/headless";
-/// On a Service: `true` makes its ClusterIP stand for its Pods, with all protocols and ports.
-const ALL_PORTS_ANNOTATION: &str = "docker.sampan.io/all-ports";
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 const DEFAULT_AFFINITY_SECS: i32 = 10800;
 
@@ -220,7 +219,7 @@ pub fn service_ports(service: &Service, family: Family) -> Vec<ServicePort> {
         affinity: affinity(service),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         external_local: spec.external_traffic_policy.as_deref() == Some("Local"),
-        is_all_ports: nodes::annotation(&service.metadata, ALL_PORTS_ANNOTATION) == Some("true"),
+        is_all_ports: nodes::annotation(&service.metadata, keys::DOCKER_ALL_PORTS) == Some("true"),
     };
     let ports = spec.ports.iter().flatten();
     ports
@@ -435,7 +434,7 @@ pub fn node_topology(node: &ApiNode) -> NodeTopology {
     let spec = node.spec.as_ref();
     let pod_cidrs = spec.and_then(|spec| spec.pod_cidrs.as_ref());
     let pod_cidrs = pod_cidrs.into_iter().flatten();
-    let others = nodes::annotation(&node.metadata, nodes::OTHER_ADDRESSES_ANNOTATION);
+    let others = nodes::annotation(&node.metadata, keys::LOAD_BALANCER_OTHER_ADDRESSES);
     NodeTopology {
         zone: labels.and_then(|labels| labels.get(LABEL_ZONE)).cloned(),
         pod_cidrs: pod_cidrs.filter_map(|text| text.parse().ok()).collect(),
@@ -556,7 +555,7 @@ mod tests {
             service(json!({"type": "LoadBalancer", "clusterIP": "10.43.0.9", "ports": ports}));
         let counts = |own: &str| {
             let others = json!({"UDP/53": ["192.0.2.7", "2001:db8::7"]}).to_string();
-            let own = json!({"metadata": {"annotations": {nodes::OTHER_ADDRESSES_ANNOTATION: others}},
+            let own = json!({"metadata": {"annotations": {keys::LOAD_BALANCER_OTHER_ADDRESSES: others}},
                 "status": {"addresses": [{"type": "InternalIP", "address": own}]}});
             let ports = ports_on(
                 &service,

@@ -10,12 +10,11 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::{annotation, is_ready};
 use sampan_pki::ServerPki;
 use sampan_pki::rotation::{Phase, Stage};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 
 /// A POST makes a server adopt the record that root has left for it, pass its record on, and return the [`ServerReport`]s.
 pub const PATH: &str = "/sampan/v1/ca-rotation";
-/// On a Node: the last stage that it has completed.
-pub const NODE_ANNOTATION: &str = "sampan.io/ca-rotation";
 
 /// What nodes follow once a cluster has begun its first rotation. All of it is public.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +79,7 @@ pub fn pending_nodes(stage: &Stage, nodes: &[Node], without: &[String]) -> Vec<S
     let wanted = stage.to_string();
     let describe = |node: &Node| {
         let name = node.metadata.name.as_ref()?;
-        let reported = annotation(&node.metadata, NODE_ANNOTATION);
+        let reported = annotation(&node.metadata, keys::CA_ROTATION);
         if stage.phase == Phase::Done || reported == Some(&wanted) || without.contains(name) {
             return None;
         }
@@ -152,7 +151,7 @@ mod tests {
             let node = json!({
                 "apiVersion": "v1",
                 "kind": "Node",
-                "metadata": {"name": "n", "annotations": reported.map(|value| json!({NODE_ANNOTATION: value}))},
+                "metadata": {"name": "n", "annotations": reported.map(|value| json!({keys::CA_ROTATION: value}))},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]},
             });
             let nodes = [serde_json::from_value(node).unwrap()];

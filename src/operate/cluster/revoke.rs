@@ -224,7 +224,7 @@ pub async fn delete_tokens(client: &Client) -> Result<Vec<String>, Error> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use sampan_client::node_trust::BOUND_ANNOTATION;
+    use sampan_types::keys;
     use serde_json::{Value, from_value};
 
     use super::*;
@@ -263,7 +263,8 @@ mod tests {
         assert!(!trust.shared_identities_ended);
         assert_eq!(Vec::from_iter(beside_older.service_accounts()), ["n/of-b"]);
         assert_eq!(beside_older.names_without_node, ["ghost"]);
-        target(json!({BOUND_ANNOTATION: "true"}), None).revoke_in(&mut trust, SystemTime::now());
+        target(json!({keys::BOUND_CERTIFICATES: "true"}), None)
+            .revoke_in(&mut trust, SystemTime::now());
         assert!(trust.shared_identities_ended && trust.nodes["b"] > 1_000_000);
     }
 

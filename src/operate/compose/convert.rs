@@ -29,15 +29,17 @@ mod workload;
 
 use std::collections::BTreeSet;
 
+use sampan_types::keys::COMPOSE_NAME;
 use serde_json::json;
 
 use self::context::Context;
-pub use self::render::render;
 use self::storage::Storage;
 use self::workload::Draft;
 use crate::diagnostic::Diagnostic;
 use crate::model::Project;
-use crate::plan::{Facts, NAME_ANNOTATION, Options, PathQuery, Plan};
+use crate::plan::{Facts, Options, PathQuery, Plan};
+
+pub use self::render::render;
 
 /// Returns the objects of a project, or every reason why it is refused.
 pub fn convert(
@@ -68,7 +70,7 @@ pub fn convert(
     placement::pin(&context, &mut drafts, &mut storage);
 
     let mut namespace_object = context.cluster_object("Namespace", &context.namespace);
-    namespace_object["metadata"]["annotations"] = json!({NAME_ANNOTATION: project.name});
+    namespace_object["metadata"]["annotations"] = json!({COMPOSE_NAME: project.name});
     let plan = Plan {
         namespace: context.namespace.clone(),
         namespace_object,

@@ -11,23 +11,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use sampan_kubelet::images::inspect::ImageCommand;
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::diagnostic::Diagnostic;
 use crate::model::Condition;
 
 /// The label of every object of a project. Its value is [`Plan::namespace`].
-pub const PROJECT_LABEL: &str = sampan_volumes_backup::update::workload::PROJECT_LABEL;
-/// On a Pod template: the IDs of its images, so that a new import replaces the Pod.
-pub const IMAGES_ANNOTATION: &str = "compose.sampan.io/image-ids";
-/// The label of a workload, its Pods and the objects that serve only it. Its value is [`Workload::name`].
-pub const SERVICE_LABEL: &str = "compose.sampan.io/service";
-/// The label of a claim that says what it replaces: `named`, `anonymous` or `bind`.
-pub const VOLUME_LABEL: &str = "compose.sampan.io/volume";
-/// The annotation of a claim with the volume's name in Docker, or the path in the container or on the host.
-pub const SOURCE_ANNOTATION: &str = "compose.sampan.io/source";
-/// The annotation of the Namespace with the project's name, which need not be a DNS label.
-pub const NAME_ANNOTATION: &str = "compose.sampan.io/name";
+pub const PROJECT_LABEL: &str = keys::COMPOSE_PROJECT;
 
 /// The most bytes of a file or directory that are copied into a Secret.
 pub const MAX_CONTENT_BYTES: usize = 512 * 1024;
@@ -150,7 +141,7 @@ pub struct ClusterFacts {
     pub home_labels: BTreeMap<String, String>,
     /// The networks that others have made internal, by their label, each with that project's namespace or `Docker`.
     pub internal_networks: BTreeMap<String, String>,
-    /// The claims in the project's namespace by name, each with its [`SOURCE_ANNOTATION`] or an empty text.
+    /// The claims in the project's namespace by name, each with its [`keys::COMPOSE_SOURCE`] or an empty text.
     pub claims: BTreeMap<String, String>,
 }
 

@@ -10,6 +10,7 @@ use sampan_diagnose::Kind;
 use sampan_reasons::kubelet::{
     EXEC_TIMED_OUT, MOUNT_FAILED, PROBE_FAILED, PROBE_STATUS, PULL_FAILED, Probe,
 };
+use sampan_types::keys;
 use serde_json::Value;
 
 const WITHHELD: &str = "(details: kubectl describe)";
@@ -106,7 +107,7 @@ fn has_own_status(kind: Kind, object: &Value) -> bool {
         Kind::Gateway => object.text("spec.gatewayClassName") == "sampan",
         Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute => {
             let mut parents = object.list("status.parents").iter();
-            parents.all(|parent| parent["controllerName"] == sampan_ingress::GATEWAY_CONTROLLER)
+            parents.all(|parent| parent["controllerName"] == keys::GATEWAY)
         }
         _ => false,
     }

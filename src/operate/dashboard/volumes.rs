@@ -3,6 +3,7 @@
 use sampan_api::json::Json as _;
 use sampan_diagnose::backup::status_of;
 use sampan_diagnose::{Kind, Query, Source};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 /// Failed backups first. Empty for a user who may not read claims; the overview names what was not seen.
@@ -33,7 +34,7 @@ fn claim_row(claim: &Value, volumes: Option<&Value>) -> Value {
     });
     json!({
         "namespace": claim.namespace(), "name": claim.name(), "phase": claim.text("status.phase"),
-        "capacity": claim.text("status.capacity.storage"), "node": volume.and_then(|one| one.annotation("sampan.io/node")),
+        "capacity": claim.text("status.capacity.storage"), "node": volume.and_then(|one| one.annotation(keys::VOLUME_NODE)),
         "backup": backup, "partial": volumes.is_none(),
     })
 }

@@ -1,5 +1,6 @@
 //! The status of backups, as the leading server records it on PersistentVolumes and in its ConfigMap.
 
+use sampan_types::keys;
 use sampan_util::disk;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -33,14 +34,14 @@ pub(crate) fn parse(name: &str, text: Option<&str>) -> Value {
 }
 
 pub(crate) fn is_opted_out(claim: &Value) -> bool {
-    let wanted = claim.annotation("sampan.io/backup").unwrap_or_default();
+    let wanted = claim.annotation(keys::BACKUP).unwrap_or_default();
     ["false", "no", "off", "0"].contains(&wanted.trim().to_ascii_lowercase().as_str())
 }
 
 /// `Null` for a volume that was never backed up, or whose claim has opted out.
 pub fn status_of(claim: &Value, volume: &Value) -> Value {
     let text = volume
-        .annotation("sampan.io/backup-status")
+        .annotation(keys::BACKUP_STATUS)
         .filter(|_| !is_opted_out(claim));
     parse("annotation sampan.io/backup-status", text)
 }

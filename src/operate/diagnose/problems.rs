@@ -9,9 +9,6 @@ use crate::apps::{App, AppState, Recovery};
 use crate::kind::{Subject, WORKLOADS};
 use crate::report::Layer;
 
-/// With the value `true` on a workload or a namespace, marks its problems as [`Problem::silenced`].
-pub const SILENCE_ANNOTATION: &str = "sampan.io/silence";
-
 /// The ConfigMap in `kube-system` with a sentence for each loss of acknowledged writes. Deleting it dismisses them.
 pub const LOST_WRITES: &str = "sampan-lost-writes";
 
@@ -89,7 +86,7 @@ pub struct Problem {
     pub since: Option<Timestamp>,
     /// The command to run next.
     pub next: String,
-    /// All that it affects has [`SILENCE_ANNOTATION`]: it is listed, but no message is sent.
+    /// All that it affects has [`keys::SILENCE`]: it is listed, but no message is sent.
     pub silenced: bool,
     /// The cause says what fails, but not why. A later list may know more.
     #[serde(skip)]

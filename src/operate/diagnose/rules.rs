@@ -47,6 +47,7 @@ mod url;
 mod volume;
 mod workload;
 
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::facts::{Facts, Failure, Query};
@@ -88,7 +89,7 @@ fn rules_of(kind: Kind) -> &'static [Rule] {
 
 fn examine(reader: &Reader<'_>, kind: Kind, object: &Value) -> Option<Finding> {
     // Its port is a placeholder, and the headless Service beside it has the same Pods.
-    if kind == Kind::Service && object.annotation("docker.sampan.io/all-ports") == Some("true") {
+    if kind == Kind::Service && object.annotation(keys::DOCKER_ALL_PORTS) == Some("true") {
         return None;
     }
     match rules_of(kind) {

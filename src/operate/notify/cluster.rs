@@ -8,14 +8,13 @@ use sampan_api::json::Json as _;
 use sampan_api::{GroupVersionResource, Target};
 use sampan_client::client::target_of;
 use sampan_client::{Client, ListParams};
+use sampan_types::keys;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::message::{Sender, one_line};
 use crate::target::NAMESPACE;
 
-/// On the Namespace `kube-system`: what messages call the cluster.
-const NAME_ANNOTATION: &str = "sampan.io/cluster-name";
 /// The Ingress in `kube-system` that `sampan dashboard enable` creates.
 const DASHBOARD: &str = "sampan-dashboard";
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -96,7 +95,7 @@ impl<'a> Cluster<'a> {
 
     async fn name(&self) -> Option<String> {
         let namespace = self.get("", "namespaces", "", NAMESPACE).await.ok()?;
-        match namespace.annotation(NAME_ANNOTATION).map(str::trim) {
+        match namespace.annotation(keys::CLUSTER_NAME).map(str::trim) {
             None | Some("") => self.oldest_server().await,
             Some(name) => Some(name.to_owned()),
         }
@@ -149,7 +148,7 @@ pub(crate) mod tests {
     /// The cluster `home`, with a dashboard at `sampan.local`.
     pub(crate) fn home() -> impl Fn(&str, &str, &str, &str) -> Option<Bytes> + Sync {
         store(json!({
-            "namespaces//kube-system": {"metadata": {"annotations": {NAME_ANNOTATION: "home"}}},
+            "namespaces//kube-system": {"metadata": {"annotations": {keys::CLUSTER_NAME: "home"}}},
             "ingresses/kube-system/sampan-dashboard": {"spec": {"rules": [{"host": "sampan.local"}]}},
         }))
     }
@@ -157,7 +156,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn an_edited_name_or_host_adds_no_line_and_no_false_link() {
         let store = store(json!({
-            "namespaces//kube-system": {"metadata": {"annotations": {NAME_ANNOTATION: " a\nb "}}},
+            "namespaces//kube-system": {"metadata": {"annotations": {keys::CLUSTER_NAME: " a\nb "}}},
             "ingresses/kube-system/sampan-dashboard": {"spec": {"rules": [{"host": "*.local"}]}},
         }));
         let sender = Cluster::local(&store, DOMAIN).sender().await;

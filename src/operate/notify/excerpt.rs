@@ -3,11 +3,10 @@
 use k8s_openapi::api::core::v1::Secret;
 use sampan_client::nodes::annotation;
 use sampan_diagnose::problems::Problem;
+use sampan_types::keys;
 
 use crate::message::one_line;
 
-/// With the value `true` on the Secret of the targets, so that only a user who may choose them can turn it on.
-pub const ANNOTATION: &str = "sampan.io/log-lines";
 const MAX_LINES: usize = 4;
 const MAX_LINE_BYTES: usize = 220;
 const MASK: &str = "***";
@@ -17,7 +16,7 @@ const SENSITIVE_NAMES: [&str; 7] = [
 ];
 
 pub fn is_enabled(targets: &Secret) -> bool {
-    annotation(&targets.metadata, ANNOTATION) == Some("true")
+    annotation(&targets.metadata, keys::LOG_LINES) == Some("true")
 }
 
 /// The last distinct lines, the oldest first.

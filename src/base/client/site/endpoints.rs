@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use sampan_types::keys;
 use tokio::sync::watch;
 
 use crate::nodes;
-
-/// On an EndpointSlice: the UIDs of the Pods, with commas between, that were healthy when their node was cut off.
-pub const CUT_OFF_ANNOTATION: &str = "sampan.io/cut-off-pods";
 
 fn is_listed(endpoint: &Endpoint, uids: &str) -> bool {
     let pod = endpoint.target_ref.as_ref();
@@ -17,9 +15,9 @@ fn is_listed(endpoint: &Endpoint, uids: &str) -> bool {
     uid.is_some_and(|uid| uids.split(',').any(|listed| listed == uid))
 }
 
-/// The endpoints that [`CUT_OFF_ANNOTATION`] names.
+/// The endpoints that [`keys::CUT_OFF_PODS`] names.
 pub fn cut_off_endpoints(slice: &EndpointSlice) -> Vec<&Endpoint> {
-    let Some(uids) = nodes::annotation(&slice.metadata, CUT_OFF_ANNOTATION) else {
+    let Some(uids) = nodes::annotation(&slice.metadata, keys::CUT_OFF_PODS) else {
         return Vec::new();
     };
     let endpoints = slice.endpoints.iter().flatten();
@@ -51,7 +49,7 @@ impl LocalNodes {
 
     /// The slice with the cut-off endpoints of these nodes ready again.
     pub fn restore(&self, slice: Arc<EndpointSlice>) -> Arc<EndpointSlice> {
-        let Some(uids) = nodes::annotation(&slice.metadata, CUT_OFF_ANNOTATION) else {
+        let Some(uids) = nodes::annotation(&slice.metadata, keys::CUT_OFF_PODS) else {
             return slice;
         };
         let local = self.0.borrow();
@@ -86,7 +84,7 @@ mod tests {
                 "conditions": {"ready": false, "terminating": terminating}})
         };
         let slice = json!({
-            "metadata": {"annotations": {CUT_OFF_ANNOTATION: "healthy,deleted,far"}},
+            "metadata": {"annotations": {keys::CUT_OFF_PODS: "healthy,deleted,far"}},
             "addressType": "IPv4",
             "endpoints": [
                 endpoint("healthy", "here", false),

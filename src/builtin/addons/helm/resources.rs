@@ -6,14 +6,11 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams, Patch, Reconciler, Resource, crd};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::FINALIZER;
 use crate::SYSTEM_NAMESPACE;
-
-/// On our CRDs. Those without it belong to a Helm controller that the user has installed, and so do their objects.
-const OWN_LABEL: &str = "sampan.io/helm-controller";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -156,7 +153,7 @@ impl HelmChart {
             .finalizers
             .iter()
             .flatten()
-            .any(|name| name == FINALIZER)
+            .any(|name| name == keys::HELM_FINALIZER)
     }
 }
 
@@ -208,7 +205,7 @@ async fn ensure<K: Resource>(
         .await?
     {
         let labels = found.metadata.labels.unwrap_or_default();
-        if labels.contains_key(OWN_LABEL) && found.spec.names.short_names.is_none() {
+        if labels.contains_key(keys::HELM_CONTROLLER) && found.spec.names.short_names.is_none() {
             let patch = Patch::Merge(json!({"spec": {"names": {"shortNames": [short_name]}}}));
             client
                 .patch::<CustomResourceDefinition>(None, &name, &patch)
@@ -220,7 +217,7 @@ async fn ensure<K: Resource>(
         |(name, path): &(&str, &str)| json!({"name": name, "type": "string", "jsonPath": path});
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": name, "labels": {OWN_LABEL: "true"}},
+        "metadata": {"name": name, "labels": {keys::HELM_CONTROLLER: "true"}},
         "spec": {
             "group": K::GROUP, "scope": "Namespaced", "names": {"kind": K::KIND, "plural": K::URL_PATH_SEGMENT, "shortNames": [short_name]},
             "versions": [{
@@ -239,7 +236,11 @@ async fn ensure<K: Resource>(
 /// Whether both CRDs are ours and served.
 pub(super) async fn are_ours(api: &Reconciler) -> bool {
     let ours = api
-        .follow_with::<CustomResourceDefinition>(None, ListParams::labels(OWN_LABEL), |_| true)
+        .follow_with::<CustomResourceDefinition>(
+            None,
+            ListParams::labels(keys::HELM_CONTROLLER),
+            |_| true,
+        )
         .await;
     let is_established = |definition: &CustomResourceDefinition| {
         let mut conditions = definition

@@ -6,13 +6,13 @@ use std::fmt;
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 use sampan_api::{GroupVersionResource, Target};
 use sampan_client::{Client, Error, ListParams, Patch};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::parse::Document;
 use crate::SYSTEM_NAMESPACE;
 
-const LABEL: &str = "sampan.io/manifests";
 const KEY: &str = "objects.json";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -102,7 +102,7 @@ impl Inventory {
         }
         let config = Patch::Apply(json!({
             "apiVersion": "v1", "kind": "ConfigMap",
-            "metadata": {"name": self.name, "labels": {LABEL: "inventory"}},
+            "metadata": {"name": self.name, "labels": {keys::MANIFESTS: "inventory"}},
             "data": {KEY: json!(Vec::from_iter(&self.entries)).to_string()},
         }));
         client
@@ -117,7 +117,7 @@ impl Inventory {
         client: &Client,
     ) -> Result<BTreeSet<ObjectId>, Error> {
         let all: Vec<ConfigMap> = client
-            .list(Some(SYSTEM_NAMESPACE), &ListParams::labels(LABEL))
+            .list(Some(SYSTEM_NAMESPACE), &ListParams::labels(keys::MANIFESTS))
             .await?;
         let others = all
             .iter()

@@ -9,13 +9,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, PortStatus, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::node_addresses::{self, AddressRequest};
 use super::{
-    Assignment, CONDITION, FROM_NODES, FROM_POOL, carriers, condition, endpoint_nodes, entries,
+    Assignment, FROM_NODES, FROM_POOL, carriers, condition, endpoint_nodes, entries,
     external_addresses, has_our_addresses, is_load_balancer, is_managed, is_selected, listed, pool,
     pool_health,
 };
@@ -208,9 +209,9 @@ async fn write(
         .clone()
         .and_then(|status| status.conditions)
         .unwrap_or_default();
-    conditions.retain(|other| other.type_ != CONDITION);
+    conditions.retain(|other| other.type_ != keys::LOAD_BALANCER_CONDITION);
     conditions.extend((!wanted.is_empty()).then(|| Condition {
-        type_: CONDITION.to_owned(),
+        type_: keys::LOAD_BALANCER_CONDITION.to_owned(),
         status: "True".to_owned(),
         reason: reason.to_owned(),
         message: listed(addresses),

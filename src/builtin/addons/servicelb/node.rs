@@ -9,14 +9,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::nodes::{self, OwnNode};
 use sampan_client::{Client, Error, Reconcile, Reconciler};
+use sampan_types::keys;
 use sampan_util::{Shutdown, task};
 use serde::Serialize;
 use tokio::sync::watch;
 
 use super::{
-    FROM_POOL, POOL_ANNOTATION, PoolReport, PortReport, REPORT_ANNOTATION, addresses, carriers,
-    common_carriers, condition, is_load_balancer, is_managed, listeners, other_addresses,
-    pool_health, port_name, ports,
+    FROM_POOL, PoolReport, PortReport, addresses, carriers, common_carriers, condition,
+    is_load_balancer, is_managed, listeners, other_addresses, pool_health, port_name, ports,
 };
 use crate::announce::{Candidate, Status};
 
@@ -100,10 +100,11 @@ impl Reconcile for Agent {
             .map(|(ip, (_, status))| (*ip, status.borrow().clone()))
             .collect();
         pool_health::keep_macs(&mut pool, earlier);
-        self.annotate(REPORT_ANNOTATION, &free_ports).await?;
-        self.annotate(nodes::OTHER_ADDRESSES_ANNOTATION, &others)
+        self.annotate(keys::LOAD_BALANCER_PORTS, &free_ports)
             .await?;
-        self.annotate(POOL_ANNOTATION, &pool).await
+        self.annotate(keys::LOAD_BALANCER_OTHER_ADDRESSES, &others)
+            .await?;
+        self.annotate(keys::LOAD_BALANCER_POOL, &pool).await
     }
 }
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::{ObjectKey, nodes, site};
+use sampan_types::keys;
 
 use super::{
-    Assignment, PortReport, REPORT_ANNOTATION, entries, external_addresses, has_family,
-    is_selected, port_name, ports,
+    Assignment, PortReport, entries, external_addresses, has_family, is_selected, port_name, ports,
 };
 
 const INGRESS: &str = "the ingress controller (--disable=ingress frees it)";
@@ -56,7 +56,7 @@ pub(super) fn assign(
         let name = node.metadata.name.clone().unwrap_or_default();
         let own = nodes::addresses(node);
         let is_cut_off = is_cut_off(node, all);
-        let report = nodes::annotation(&node.metadata, REPORT_ANNOTATION);
+        let report = nodes::annotation(&node.metadata, keys::LOAD_BALANCER_PORTS);
         let report: PortReport =
             serde_json::from_str(report.unwrap_or_default()).unwrap_or_default();
         let mut held: BTreeMap<String, String> = report

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes;
+use sampan_types::keys;
 
-use super::{POOL_ANNOTATION, PoolReport, common_carriers};
+use super::{PoolReport, common_carriers};
 
 pub(super) fn report_of(node: &Node) -> PoolReport {
-    let text = nodes::annotation(&node.metadata, POOL_ANNOTATION).unwrap_or_default();
+    let text = nodes::annotation(&node.metadata, keys::LOAD_BALANCER_POOL).unwrap_or_default();
     serde_json::from_str(text).unwrap_or_default()
 }
 

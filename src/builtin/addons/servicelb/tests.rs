@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use sampan_client::testing::FakeServer;
+use sampan_types::keys::{LOAD_BALANCER_CONDITION, LOAD_BALANCER_POOL, LOAD_BALANCER_PORTS};
 use serde_json::{Value, json};
 
 use super::node_addresses::AddressRequest;
@@ -12,7 +13,7 @@ const INGRESS: &str = "ingress-ports";
 fn node(name: &str, ip: &str, labels: Value, ingress: &str) -> Arc<Node> {
     let report = json!({"TCP/22": "the host's process sshd", "TCP/53": null, "UDP/53": null, "TCP/80": null});
     object(json!({
-        "metadata": {"name": name, "labels": labels, "annotations": {REPORT_ANNOTATION: report.to_string(), INGRESS: ingress}},
+        "metadata": {"name": name, "labels": labels, "annotations": {LOAD_BALANCER_PORTS: report.to_string(), INGRESS: ingress}},
         "status": {"addresses": [{"type": "InternalIP", "address": ip}], "conditions": [{"type": "Ready", "status": "True"}]},
     }))
 }
@@ -32,7 +33,7 @@ fn at(ip: &str) -> impl FnOnce(&mut Value) {
     move |service| {
         service["status"] = json!({
             "loadBalancer": {"ingress": [{"ip": ip, "ports": service["spec"]["ports"]}]},
-            "conditions": [{"type": CONDITION, "status": "True", "reason": FROM_NODES, "message": ip, "lastTransitionTime": "2020-01-01T00:00:00Z"}],
+            "conditions": [{"type": LOAD_BALANCER_CONDITION, "status": "True", "reason": FROM_NODES, "message": ip, "lastTransitionTime": "2020-01-01T00:00:00Z"}],
         });
     }
 }
@@ -204,7 +205,7 @@ fn a_pool_address_that_cannot_work_has_a_reason() {
         let nodes = ["a", "b"].iter().zip(reports).map(|(name, status)| {
             let report = json!({"10.0.0.9": status}).to_string();
             object(json!({
-                "metadata": {"name": name, "annotations": {POOL_ANNOTATION: report}},
+                "metadata": {"name": name, "annotations": {LOAD_BALANCER_POOL: report}},
                 "status": {"conditions": [{"type": "Ready", "status": "True"}]},
             }))
         });

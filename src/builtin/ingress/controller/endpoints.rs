@@ -9,10 +9,10 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use sampan_client::{Client, Error, Lister, nodes};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::pool;
-use crate::PORTS_ANNOTATION;
 use crate::ports::pod_network_addresses;
 use crate::settings::{NAME, NAMESPACE};
 
@@ -36,7 +36,7 @@ fn has_open(node: &Node, port: &Value) -> bool {
         ""
     };
     let wanted = format!("{}{suffix}", port["port"]);
-    let open = nodes::annotation(&node.metadata, PORTS_ANNOTATION).unwrap_or_default();
+    let open = nodes::annotation(&node.metadata, keys::INGRESS_PORTS).unwrap_or_default();
     open.split(',').any(|one| one == wanted)
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::{Error, Lister, Reconciler};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::pool;
@@ -12,12 +13,10 @@ use crate::entry_points::{ANY_ADDRESS, EntryPoint, EntryPoints};
 use crate::problem::Source;
 use crate::settings::NAMESPACE;
 
-pub(super) const LABEL: &str = "sampan.io/entry-point";
-
 pub(crate) fn is_ours(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
     service.metadata.namespace.as_deref() == Some(NAMESPACE)
-        && labels.is_some_and(|labels| labels.contains_key(LABEL))
+        && labels.is_some_and(|labels| labels.contains_key(keys::ENTRY_POINT))
 }
 
 pub(super) fn ports(entry_points: &EntryPoints, service: &str) -> Value {
@@ -73,7 +72,7 @@ pub(super) async fn update(
             Some(address) => pool::spec(Some(address).filter(|one| *one != ANY_ADDRESS), &ports),
             None => pool::cluster_ip_spec(&ports),
         };
-        let object = json!({"metadata": {"labels": {LABEL: "true"}}, "spec": spec});
+        let object = json!({"metadata": {"labels": {keys::ENTRY_POINT: "true"}}, "spec": spec});
         result = result.and(
             pool::keep(name, object, current.as_deref(), ready, api)
                 .await

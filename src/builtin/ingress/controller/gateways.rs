@@ -9,6 +9,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::Target;
 use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Reconciler};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use self::status::{Exposure, Stamp};
@@ -17,7 +18,7 @@ use crate::class;
 use crate::objects::{CustomObject, Kind};
 use crate::ports::open_ports;
 use crate::routes::Listener;
-use crate::sources::gateway::{self, ADDRESS_ANNOTATION, CONTROLLER, Gateway, ROUTE_KINDS, Report};
+use crate::sources::gateway::{self, Gateway, ROUTE_KINDS, Report};
 use crate::watches::{Watches, target};
 
 /// What the ingress as a whole has.
@@ -129,8 +130,8 @@ pub(super) async fn update(
 async fn create_class(all: &Target, has_pool: bool, client: &Client) -> Result<(), Error> {
     let class = json!({
         "apiVersion": format!("{}/{}", gateway::GROUP, all.resource.version), "kind": "GatewayClass",
-        "metadata": {"name": class::NAME, "annotations": {ADDRESS_ANNOTATION: if has_pool { "own" } else { "shared" }}},
-        "spec": {"controllerName": CONTROLLER},
+        "metadata": {"name": class::NAME, "annotations": {keys::GATEWAY_ADDRESS: if has_pool { "own" } else { "shared" }}},
+        "spec": {"controllerName": keys::GATEWAY},
     });
     match client.create_raw(all, class).await {
         Err(error) if !error.is_already_exists() => Err(error),
@@ -163,7 +164,7 @@ async fn write(
 
 /// When the ingress is disabled: frees the Gateways' addresses, and removes the class that nothing serves any more.
 pub(super) async fn clean_up(client: &Client) -> Result<(), Error> {
-    super::pool::delete_all(gateway::SERVICE_LABEL, client).await?;
+    super::pool::delete_all(keys::GATEWAY, client).await?;
     let mut own = target(Kind::GatewayClass, None);
     let named = ListParams::fields(format!("metadata.name={}", class::NAME));
     let found = match client.list_raw(&own, &named).await {

@@ -1,6 +1,7 @@
 //! The annotations of an Ingress or a Service. Ours have ingress-nginx's names, under our prefix or under its own.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::class::Dialect;
@@ -8,7 +9,6 @@ use crate::compile::Compiler;
 use crate::fields::{Document, Field};
 use crate::problem::Problem;
 
-const OWN: &str = "ingress.sampan.io/";
 const NGINX: &str = "nginx.ingress.kubernetes.io/";
 const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 
@@ -57,7 +57,7 @@ pub(crate) fn for_proxies(metadata: &ObjectMeta) -> Value {
             || key == "kubernetes.io/ingress.allow-http"
     };
     let is_misplaced = |(key, value): &(&String, &String)| {
-        [OWN, NGINX, TRAEFIK]
+        [keys::INGRESS_PREFIX, NGINX, TRAEFIK]
             .iter()
             .any(|prefix| key.starts_with(prefix))
             && is_restricting(key, value)
@@ -87,7 +87,10 @@ pub(crate) fn is_restricting(key: &str, value: &str) -> bool {
 pub(crate) fn has_own_restriction(metadata: &ObjectMeta) -> bool {
     let mut all = metadata.annotations.iter().flatten();
     all.any(|(key, value)| {
-        [OWN, NGINX].iter().any(|prefix| key.starts_with(prefix)) && is_restricting(key, value)
+        [keys::INGRESS_PREFIX, NGINX]
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
+            && is_restricting(key, value)
     })
 }
 
@@ -99,7 +102,7 @@ pub(crate) fn check_unread(
     let mut result = Ok(());
     for (key, value) in annotations.unread() {
         let what = format!("annotation {key}");
-        if key.to_ascii_lowercase().starts_with(OWN)
+        if key.to_ascii_lowercase().starts_with(keys::INGRESS_PREFIX)
             || is_restricting(&key, value.as_str().unwrap_or_default())
         {
             result = result.and(Err(Problem::Restriction(what)));
@@ -162,7 +165,8 @@ impl<'a> Rule<'a> {
     }
 
     pub(crate) fn get(&self, name: &str) -> Field<'a> {
-        let [own, nginx] = [OWN, NGINX].map(|prefix| prefixed(self.annotations, prefix, name));
+        let [own, nginx] =
+            [keys::INGRESS_PREFIX, NGINX].map(|prefix| prefixed(self.annotations, prefix, name));
         if own.exists() {
             nginx.accept();
             return own;
@@ -178,15 +182,15 @@ impl<'a> Rule<'a> {
             .members()
             .any(|field| field.name.starts_with(TRAEFIK));
         match self.dialect {
-            Dialect::Traefik => prefixed(self.annotations, OWN, name),
-            Dialect::Own if has_traefiks => prefixed(self.annotations, OWN, name),
+            Dialect::Traefik => prefixed(self.annotations, keys::INGRESS_PREFIX, name),
+            Dialect::Own if has_traefiks => prefixed(self.annotations, keys::INGRESS_PREFIX, name),
             Dialect::Own | Dialect::Nginx => self.get(name),
         }
     }
 
     /// Empty without the annotation. An empty annotation may be a template's mistake, and must not mean the public ports.
     pub(crate) fn entry_points(&self) -> Result<Vec<String>, Problem> {
-        let field = prefixed(self.annotations, OWN, "entry-points");
+        let field = prefixed(self.annotations, keys::INGRESS_PREFIX, "entry-points");
         match field.list()? {
             names if names.is_empty() && field.exists() => {
                 Err(field.invalid("names of entry points"))
@@ -196,6 +200,6 @@ impl<'a> Rule<'a> {
     }
 
     pub(crate) fn is_own(field: Field<'_>) -> bool {
-        field.name.starts_with(OWN)
+        field.name.starts_with(keys::INGRESS_PREFIX)
     }
 }

@@ -17,9 +17,8 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sampan_client::ObjectKey;
 use sampan_client::nodes::annotation;
+use sampan_types::keys::{self, GATEWAY_ADDRESS};
 
-pub(crate) use self::listeners::GatewayListener;
-pub(crate) use self::routes::{Attachment, KINDS as ROUTE_KINDS, Parent};
 use super::annotations;
 use crate::compile::Compiler;
 use crate::fields::{Document, Field};
@@ -28,12 +27,10 @@ use crate::problem::{Problem, Source};
 use crate::routes::Listener;
 use crate::settings;
 
+pub(crate) use self::listeners::GatewayListener;
+pub(crate) use self::routes::{Attachment, KINDS as ROUTE_KINDS, Parent};
+
 pub(crate) const GROUP: &str = "gateway.networking.k8s.io";
-pub const CONTROLLER: &str = "sampan.io/gateway";
-/// On a GatewayClass: `own` or `shared`.
-pub(crate) const ADDRESS_ANNOTATION: &str = "sampan.io/gateway-address";
-/// On the Service of a Gateway that has an address of its own.
-pub(crate) const SERVICE_LABEL: &str = "sampan.io/gateway";
 /// Where the nodes listen for such Gateways: below the NodePorts and the ephemeral ports.
 pub(crate) const TARGET_PORTS: RangeInclusive<u16> = 29000..=29999;
 
@@ -83,7 +80,7 @@ impl Gateway {
 }
 
 pub(crate) fn is_ours(class: &CustomObject) -> bool {
-    class.spec["controllerName"] == CONTROLLER
+    class.spec["controllerName"] == keys::GATEWAY
 }
 
 /// Whether the Gateways of this class get addresses of their own.
@@ -92,12 +89,12 @@ pub(crate) fn read_class(class: &CustomObject) -> Result<bool, ConditionFailure>
         let message = "the GatewayClass has a parametersRef, and Sampan takes no parameters";
         return Err(ConditionFailure::new("InvalidParameters", message));
     }
-    let given = annotation(&class.metadata, ADDRESS_ANNOTATION).unwrap_or("shared");
+    let given = annotation(&class.metadata, GATEWAY_ADDRESS).unwrap_or("shared");
     match given.trim().to_ascii_lowercase().as_str() {
         "own" => Ok(true),
         "shared" => Ok(false),
         _ => {
-            let field = format!("annotation {ADDRESS_ANNOTATION} of the GatewayClass");
+            let field = format!("annotation {GATEWAY_ADDRESS} of the GatewayClass");
             let problem = Problem::invalid(field, given, "own or shared");
             Err(ConditionFailure::because("InvalidParameters")(problem))
         }
@@ -121,7 +118,7 @@ pub(crate) fn hash(text: &str) -> u64 {
 pub(crate) fn is_gateway_service(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
     service.metadata.namespace.as_deref() == Some(settings::NAMESPACE)
-        && labels.is_some_and(|labels| labels.contains_key(SERVICE_LABEL))
+        && labels.is_some_and(|labels| labels.contains_key(keys::GATEWAY))
 }
 
 /// The name of a port in a Gateway's Service.

@@ -1,9 +1,11 @@
 //! The dashboard's host goes to no other route, unless that had it before.
 
+use sampan_types::keys;
+
 use super::gateway::{class, gateway};
 use super::*;
 use crate::compile::Compiled;
-use crate::reservation::{INGRESS, SHARED_WITH, named_by, next_shared_with};
+use crate::reservation::{INGRESS, named_by, next_shared_with};
 use crate::virtual_hosts::Mode;
 
 const HOST: &str = "sampan.local";
@@ -11,7 +13,7 @@ const RESERVED: &str = "the host sampan.local is reserved for the dashboard";
 
 fn dashboard(shared_with: Option<&str>) -> Value {
     let mut annotations = vec![("kubernetes.io/ingress.allow-http", "false")];
-    annotations.extend(shared_with.map(|list| (SHARED_WITH, list)));
+    annotations.extend(shared_with.map(|list| (keys::HOST_SHARED_WITH, list)));
     let mut object = ingress(INGRESS, &annotations, &["sampan.local Prefix / page"]);
     object["metadata"]["namespace"] = "kube-system".into();
     object

@@ -1,5 +1,7 @@
 //! A tunnel's visitors never count as LAN.
 
+use sampan_types::keys;
+
 use super::*;
 use crate::controller::endpoints;
 
@@ -100,7 +102,7 @@ async fn a_list_can_still_name_a_proxy_or_its_visitors() {
 #[test]
 fn a_service_leads_pods_to_their_own_node_or_through_the_overlay() {
     let node = |number: u8, ports: &str| {
-        let annotations = json!({crate::PORTS_ANNOTATION: ports, "sampan.io/pod-network": "{}"});
+        let annotations = json!({keys::INGRESS_PORTS: ports, "sampan.io/pod-network": "{}"});
         object!({
             "metadata": {"name": format!("n{number}"), "annotations": annotations},
             "spec": {"podCIDRs": [format!("10.42.{number}.0/24")]},

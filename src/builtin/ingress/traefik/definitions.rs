@@ -3,12 +3,12 @@
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use sampan_client::client::target_of;
 use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, crd, optional};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use crate::objects::Kind;
 use crate::watches::target;
 
-const OWN_LABEL: &str = "sampan.io/ingress";
 const KINDS: [Kind; 10] = [
     Kind::IngressRoute,
     Kind::IngressRouteTcp,
@@ -42,7 +42,7 @@ async fn ensure_one(client: &Client, kind: Kind) -> Result<(), Error> {
     }
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": name, "labels": {OWN_LABEL: "true"}},
+        "metadata": {"name": name, "labels": {keys::INGRESS: "true"}},
         "spec": {
             "group": group, "scope": "Namespaced", "names": {"kind": kind.name(), "plural": kind.resource().2},
             "versions": [{"name": version, "served": true, "storage": true, "schema": schema()}],
@@ -52,7 +52,7 @@ async fn ensure_one(client: &Client, kind: Kind) -> Result<(), Error> {
     // Owning nothing but the label, we cause no conflict when Traefik's own CRDs are applied on the server's side.
     let managed = json!([{
         "manager": "sampan-ingress", "operation": "Update", "apiVersion": "apiextensions.k8s.io/v1",
-        "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:labels": {format!("f:{OWN_LABEL}"): {}}}},
+        "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:labels": {format!("f:{INGRESS}"): {}}}},
     }]);
     let patch = Patch::Merge(json!({"metadata": {"managedFields": managed}}));
     client.patch_raw(&own, &patch).await.map(drop)
@@ -66,7 +66,7 @@ pub(crate) async fn remove_unused(client: &Client) -> Result<(), Error> {
             continue;
         };
         let definition: Value = serde_json::from_slice(&found).unwrap_or_default();
-        let is_ours = definition["metadata"]["labels"][OWN_LABEL].is_string()
+        let is_ours = definition["metadata"]["labels"][keys::INGRESS].is_string()
             && definition["spec"]["versions"][0]["schema"] == schema();
         if is_ours
             && client

@@ -6,12 +6,13 @@ use std::collections::HashMap;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, Lister};
+use sampan_types::keys;
 use serde_json::json;
 
 use crate::local_storage::inventory::{Inventory, Reason, UnusedVolume};
 use crate::plan::restore;
 use crate::task::{self, Action, Outcome};
-use crate::{STATUS_ANNOTATION, Volume, annotate};
+use crate::{Volume, annotate};
 
 /// By the names of the nodes: the ID of the boot in which their volumes were last compared.
 #[derive(Default)]
@@ -83,7 +84,7 @@ pub(super) async fn record(client: &Client, node: &str, outcome: &Outcome) -> Re
             annotate(
                 client,
                 name,
-                json!({STATUS_ANNOTATION: json!(status).to_string()}),
+                json!({keys::BACKUP_STATUS: json!(status).to_string()}),
             )
             .await?;
         }

@@ -8,11 +8,12 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Error, Reconcile, Reconciler};
 use sampan_kubelet::volumes::path_hold;
+use sampan_types::keys::VOLUME_REPORT_PREFIX;
 use serde_json::{Map, Value, json};
 
 use super::Worker;
 use crate::repository::control::{Job, Progress};
-use crate::task::{self, Outcome, REPORT_PREFIX, Report, Task};
+use crate::task::{self, Outcome, Report, Task};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -62,7 +63,7 @@ impl Reconcile for Queue {
         let mut changes = Map::new();
         let annotations = node.metadata.annotations.iter().flatten();
         for (key, _) in annotations.filter(|(key, _)| {
-            key.strip_prefix(REPORT_PREFIX)
+            key.strip_prefix(VOLUME_REPORT_PREFIX)
                 .is_some_and(|id| !self.reports.contains_key(id))
         }) {
             changes.insert(key.clone(), Value::Null);
@@ -73,7 +74,7 @@ impl Reconcile for Queue {
             .filter(|(id, report)| task::report(&node, id).as_ref() != Some(report))
         {
             changes.insert(
-                format!("{REPORT_PREFIX}{id}"),
+                format!("{VOLUME_REPORT_PREFIX}{id}"),
                 json!(report).to_string().into(),
             );
         }

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::VOLUME_TRASH_DIRECTORY;
+use sampan_types::keys;
 use sampan_volumes::position::{self, DirectoryPosition};
 
 use super::TaskRun;
+use crate::Volume;
 use crate::fetch::{Directory, is_mounted_anywhere};
 use crate::local_storage::directory;
 use crate::plan::presence::Presence;
@@ -17,7 +19,6 @@ use crate::repository::blocking;
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::{Position, Snapshot};
 use crate::task::{self, Extent, Outcome};
-use crate::{RECOVER_ANNOTATION, Volume};
 
 impl TaskRun<'_> {
     pub(super) async fn recover(
@@ -92,7 +93,7 @@ impl TaskRun<'_> {
         position: DirectoryPosition,
     ) -> anyhow::Result<Outcome> {
         let way_out = format!(
-            "the directory is older than its last snapshot, which cannot be restored yet. To go on with the directory, run `kubectl annotate pv {} {RECOVER_ANNOTATION}-`",
+            "the directory is older than its last snapshot, which cannot be restored yet. To go on with the directory, run `kubectl annotate pv {} {RECOVER}-`",
             volume.name
         );
         let (restic, snapshot) = match self.superseding(&volume, &position).await {

@@ -10,9 +10,11 @@ use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::Settings;
 use sampan_kubelet::volumes::hold::RECOVER_IN_USE;
+use sampan_types::keys::{self, RECOVER};
 use sampan_util::disk;
 
 use super::TaskRun;
+use crate::Volume;
 use crate::fetch::Directory;
 use crate::plan::restore;
 use crate::plan::source::Copies;
@@ -21,7 +23,6 @@ use crate::repository::restic::Restic;
 use crate::static_volume::content::{self, Content};
 use crate::static_volume::excludes::{self, Excludes};
 use crate::task::{Captured, Outcome};
-use crate::{RECOVER_ANNOTATION, Volume};
 
 impl TaskRun<'_> {
     pub(super) async fn recover_static(
@@ -32,7 +33,7 @@ impl TaskRun<'_> {
         nested: Vec<PathBuf>,
     ) -> anyhow::Result<Outcome> {
         let choices = format!(
-            "To use the repository's data, run `sampan volume restore {} -n {}`; to go on with the directory as it is, run `kubectl annotate pv {} {RECOVER_ANNOTATION}-`",
+            "To use the repository's data, run `sampan volume restore {} -n {}`; to go on with the directory as it is, run `kubectl annotate pv {} {RECOVER}-`",
             volume.claim.name, volume.claim.namespace, volume.name
         );
         let failure = |error: anyhow::Error| {

@@ -13,6 +13,7 @@ use sampan_client::{Client, ListParams, ObjectKey, Recorder};
 use sampan_config::Settings;
 use sampan_kubelet::pod;
 use sampan_kubelet::updates::{ContainerImage, ImageUse, UpdateHook};
+use sampan_types::keys;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{timeout, timeout_at};
 
@@ -25,7 +26,7 @@ use crate::static_volume::excludes::Excludes;
 use crate::update::copy::{CopyRun, CopySource, TOO_SLOW, Upload};
 use crate::update::history::{self, ContainerStart, ImageHistory, Update, UpdateKind};
 use crate::update::workload::{self, Images};
-use crate::update::{CLAIM_ANNOTATION, PROTECTED, UNPROTECTED, max_pause, warn_unprotected};
+use crate::update::{PROTECTED, UNPROTECTED, max_pause, warn_unprotected};
 use crate::{Volume, claims_in_use, stage, uses_any};
 
 /// How long a new image waits at most, and how much of that the copy may take.
@@ -264,7 +265,7 @@ impl UpdateGuard {
 
     pub(super) fn upload_for(&self, claim: &PersistentVolumeClaim) -> Upload {
         let is_metered = Link::from_label(Some(self.settings.link.name())) == Link::Metered;
-        if is_metered && !sampan_volumes::is_enabled(&claim.metadata, CLAIM_ANNOTATION) {
+        if is_metered && !sampan_volumes::is_enabled(&claim.metadata, keys::BACKUP_BEFORE_UPDATES) {
             return Upload::Never;
         }
         Upload::Pending

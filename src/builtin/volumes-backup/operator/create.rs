@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVo
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::{ObjectKey, Patch};
+use sampan_types::keys;
 use serde_json::json;
 
 use super::replicated::spec_for;
@@ -15,9 +16,6 @@ use crate::plan::restore::check_node;
 use crate::plan::source::{Copies, Source};
 use crate::task::{Destination, random_id};
 use crate::{Volume, claim_name, foreign, local_storage, replicated};
-
-/// On a claim that a restore has created: the claim whose snapshot it got.
-pub(super) const RESTORED_FROM: &str = "sampan.io/restored-from";
 
 /// What a copy records of the volume that it was made of.
 struct Origin {
@@ -71,7 +69,7 @@ impl Origin {
     ) -> serde_json::Result<PersistentVolumeClaim> {
         template
             .annotations
-            .insert(RESTORED_FROM.to_owned(), self.claim.clone());
+            .insert(keys::RESTORED_FROM.to_owned(), self.claim.clone());
         let modes = template
             .access_modes
             .unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]);
@@ -169,7 +167,7 @@ impl Operator {
         }
         // The field cannot be changed once it is set, so this fails if the claim was bound meanwhile.
         let patch = Patch::Merge(json!({
-            "metadata": {"annotations": {RESTORED_FROM: origin.claim}},
+            "metadata": {"annotations": {keys::RESTORED_FROM: origin.claim}},
             "spec": {"volumeName": volume},
         }));
         Ok(self
@@ -219,7 +217,8 @@ impl Operator {
         key: &ObjectKey,
     ) -> anyhow::Result<RestoredVolume> {
         if source.replicated().is_some()
-            || (new.class.provisioner == replicated::PROVISIONER && source.snapshot().is_some())
+            || (new.class.provisioner == keys::REPLICATED_PROVISIONER
+                && source.snapshot().is_some())
         {
             let mut persistent = serde_json::from_value(new.manifest(""))?;
             let mut spec = spec_for(&Volume::of(&persistent).context("the claim has no name")?);

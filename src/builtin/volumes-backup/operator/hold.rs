@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeCl
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, Waiter, optional};
 use sampan_kubelet::pod;
-use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -22,7 +22,6 @@ use crate::task::{self, Action};
 use crate::update::undo::UndoPlan;
 use crate::{Volume, annotate, claim_of, claims_in_use, foreign, has_controller, uses_any};
 
-const LABEL: &str = "sampan.io/volume-hold";
 const KEY: &str = "hold.json";
 const FORMAT: u32 = 1;
 /// The format of a hold with an undo. A command that knows no undo would release it with the wrong images, and has to refuse it.
@@ -144,7 +143,7 @@ impl Operator {
     pub(super) async fn resume_any(&self, claims: &[ObjectKey]) -> anyhow::Result<Hold> {
         for config in self
             .client
-            .list::<ConfigMap>(Some(NAMESPACE), &ListParams::labels(LABEL))
+            .list::<ConfigMap>(Some(NAMESPACE), &ListParams::labels(keys::VOLUME_HOLD))
             .await?
         {
             let record: Record = serde_json::from_str(
@@ -194,7 +193,8 @@ impl Operator {
                 Some(NAMESPACE.into()),
                 Some(format!("sampan-volume-hold-{digest:.16}")),
             );
-            config.metadata.labels = Some([(LABEL.to_owned(), "true".to_owned())].into());
+            config.metadata.labels =
+                Some([(keys::VOLUME_HOLD.to_owned(), "true".to_owned())].into());
             self.client.create(&config).await
         };
         let remembered = || self.hold.lock();
@@ -263,7 +263,7 @@ impl Operator {
         let reachable = Vec::from_iter(reachable.filter(|volume| !dead.contains(&volume.node)));
         self.stop_other_users(hold, &reachable, &reason).await?;
         for volume in volumes {
-            annotate(&self.client, &volume.name, json!({HOLD_ANNOTATION: reason})).await?;
+            annotate(&self.client, &volume.name, json!({keys::HOLD: reason})).await?;
         }
         // A Pod that is created from now on cannot mount the volumes.
         let namespace = hold.record.namespace.clone();
@@ -417,7 +417,7 @@ impl Operator {
             self.client.list(None, &ListParams::default()).await?;
         held.retain(|object| hold.claims().any(|claim| Some(claim) == claim_of(object)));
         for name in held.iter().flat_map(|object| &object.metadata.name) {
-            annotate(&self.client, name, json!({HOLD_ANNOTATION: null})).await?;
+            annotate(&self.client, name, json!({keys::HOLD: null})).await?;
         }
 
         self.release_other_users(hold).await?;

@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_api::meta::{self, items, text};
 use sampan_client::nodes::annotation;
 use sampan_client::{Error, ObjectKey, Patch, optional};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
-use super::create::RESTORED_FROM;
 use super::{Operator, RestoredVolume};
 use crate::local_storage::SELECTED_NODE;
 use crate::local_storage::inventory::Reason;
@@ -125,7 +125,7 @@ impl Operator {
 
     async fn was_restored(&self, key: &ObjectKey) -> Result<bool, Error> {
         let claim = self.claim(key).await?;
-        Ok(claim.is_some_and(|claim| annotation(&claim.metadata, RESTORED_FROM).is_some()))
+        Ok(claim.is_some_and(|claim| annotation(&claim.metadata, keys::RESTORED_FROM).is_some()))
     }
 
     /// Returns the number of objects that were missing.

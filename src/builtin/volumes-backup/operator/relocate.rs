@@ -6,20 +6,18 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use sampan_client::{ObjectKey, optional};
 use sampan_kubelet::pod;
-use sampan_kubelet::volumes::hold::MOVED_TO_ANNOTATION;
+use sampan_types::keys;
 
 use super::hold::{Hold, authored};
 use super::{Operator, RestoredVolume, Selection, destination};
-use crate::REPLACED;
-use crate::local_storage::{
-    NODE_ANNOTATION, PROVISIONED_BY, PROVISIONER, controller::node_affinity,
-};
+use crate::local_storage::PROVISIONED_BY;
+use crate::local_storage::controller::node_affinity;
 use crate::plan::relocate::{self, MovePlan};
 use crate::plan::source::{Copies, Source};
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::Consistency;
 use crate::task::{self, Action};
-use crate::{RECOVER_ANNOTATION, Volume, group_of, uses_any};
+use crate::{REPLACED, Volume, group_of, uses_any};
 
 impl Operator {
     /// Moves a claim's volume together with the others of its Pods. `selection` applies if their node is dead.
@@ -262,14 +260,17 @@ pub(super) fn moved(
         old.spec.clone().unwrap_or_default(),
     );
     let annotations = metadata.annotations.get_or_insert_default();
-    annotations.extend([NODE_ANNOTATION, MOVED_TO_ANNOTATION].map(|key| {
+    annotations.extend([keys::VOLUME_NODE, keys::MOVED_TO].map(|key| {
         (
             key.to_owned(),
             node.metadata.name.clone().unwrap_or_default(),
         )
     }));
-    annotations.insert(PROVISIONED_BY.to_owned(), PROVISIONER.to_owned());
-    annotations.remove(RECOVER_ANNOTATION);
+    annotations.insert(
+        PROVISIONED_BY.to_owned(),
+        keys::LOCAL_PATH_PROVISIONER.to_owned(),
+    );
+    annotations.remove(keys::RECOVER);
     path.clone_into(&mut spec.local.get_or_insert_default().path);
     spec.node_affinity = serde_json::from_value(node_affinity(node))?;
     Ok(PersistentVolume {

@@ -3,16 +3,16 @@
 use anyhow::Context as _;
 use sampan_client::nodes::annotation;
 use sampan_replication::resource::ReplicatedVolume;
+use sampan_types::keys;
 use serde_json::json;
 
 use super::hold::Hold;
 use super::relocate::moved;
 use super::replicated::spec_for;
 use super::{Operator, RestoredVolume, Selection, destination};
-use crate::local_storage::NODE_ANNOTATION;
 use crate::plan::source::Source;
 use crate::task::Damage;
-use crate::{RECOVER_ANNOTATION, Volume, annotate};
+use crate::{Volume, annotate};
 
 /// The data that is ready to take the volumes' place.
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct Prepared<'a> {
 
 /// The node that a `local-path` volume is on, if it is to be restored on another.
 fn node_left_behind(volume: &Volume) -> Option<&str> {
-    let present = annotation(&volume.object.metadata, NODE_ANNOTATION);
+    let present = annotation(&volume.object.metadata, keys::VOLUME_NODE);
     present.filter(|node| volume.replicated().is_none() && *node != volume.node)
 }
 
@@ -181,12 +181,7 @@ impl Operator {
                 installed.replaced = Some(self.retire(former, &volume).await?);
             }
             placed.push(installed);
-            annotate(
-                &self.client,
-                &volume.name,
-                json!({RECOVER_ANNOTATION: null}),
-            )
-            .await?;
+            annotate(&self.client, &volume.name, json!({keys::RECOVER: null})).await?;
         }
         Ok(placed)
     }

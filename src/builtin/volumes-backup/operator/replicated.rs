@@ -12,16 +12,16 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::{DeleteOptions, ObjectKey, Patch, Waiter};
 use sampan_replication::host::data_path;
 use sampan_replication::resource::{Phase, ReplicatedVolume, Spec};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::hold::{Hold, authored};
 use super::{Operator, RestoredVolume};
-use crate::local_storage;
 use crate::local_storage::trash::TrashedVolume;
 use crate::plan::source::Source;
 use crate::replicated::{self, storage_in};
 use crate::task::{Destination, random_id};
-use crate::{RECOVER_ANNOTATION, Volume, claim_name};
+use crate::{Volume, claim_name, local_storage};
 
 /// Longer than the controller waits before it tries another node.
 const MOUNT_TIMEOUT: Duration = Duration::from_mins(7);
@@ -77,7 +77,7 @@ impl Operator {
             crate::annotate(
                 &self.client,
                 &volume.spec.persistent_volume,
-                json!({local_storage::NODE_ANNOTATION: to}),
+                json!({keys::VOLUME_NODE: to}),
             )
             .await?;
             all.push(placed(&volume.spec.claim, &volume, source.to_owned()));
@@ -146,7 +146,7 @@ impl Operator {
             .metadata
             .annotations
             .get_or_insert_default()
-            .remove(RECOVER_ANNOTATION);
+            .remove(keys::RECOVER);
         replicated::refer(&mut persistent, new);
         Ok(persistent)
     }

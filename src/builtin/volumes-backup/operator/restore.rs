@@ -4,8 +4,8 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::{ListParams, ObjectKey};
+use sampan_types::keys;
 
-use super::create::RESTORED_FROM;
 use super::{Operator, RestoredVolume, Selection};
 use crate::local_storage::claim::ClaimTemplate;
 use crate::local_storage::inventory::UnusedVolume;
@@ -255,7 +255,7 @@ impl Operator {
         let name = claim
             .spec
             .and_then(|spec| spec.volume_name)
-            .filter(|_| annotation(&claim.metadata, RESTORED_FROM).is_some());
+            .filter(|_| annotation(&claim.metadata, keys::RESTORED_FROM).is_some());
         let Some(name) = name else { return Ok(false) };
         Ok(self
             .client

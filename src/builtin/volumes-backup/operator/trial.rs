@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeCl
 use sampan_client::ObjectKey;
 use sampan_ops::backup::Restore;
 use sampan_ops::trial::TrialResult;
+use sampan_types::keys;
 use sampan_util::disk;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -22,7 +23,7 @@ use crate::repository::restic::Restic;
 use crate::repository::{NAME, NAMESPACE};
 use crate::schedule::Frequency;
 use crate::task::Extent;
-use crate::{STATUS_ANNOTATION, Volume, claim_name};
+use crate::{Volume, claim_name};
 
 /// A claim of the backup that had a volume.
 pub struct SavedClaim {
@@ -75,7 +76,7 @@ fn forget_status(object: &mut PersistentVolume) {
         ..Status::default()
     };
     let annotations = object.metadata.annotations.get_or_insert_default();
-    annotations.insert(STATUS_ANNOTATION.to_owned(), json!(kept).to_string());
+    annotations.insert(keys::BACKUP_STATUS.to_owned(), json!(kept).to_string());
 }
 
 fn objects<K: DeserializeOwned>(restore: &Restore, prefix: &str) -> anyhow::Result<Vec<K>> {

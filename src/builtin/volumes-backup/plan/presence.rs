@@ -126,18 +126,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::STATUS_ANNOTATION;
     use crate::plan::selection::Selection;
     use crate::plan::{history, relocate, restore};
     use crate::repository::config::Status;
     use crate::repository::snapshot::Consistency;
+    use sampan_types::keys;
 
     #[test]
     fn the_last_snapshot_by_an_older_node_of_a_branch_is_the_newest() {
         let mut volume = crate::tests::volume("db");
         let status = Status::succeeded(Timestamp::constant(30, 0));
         volume.object.metadata.annotations =
-            Some([(STATUS_ANNOTATION.to_owned(), json!(status).to_string())].into());
+            Some([(keys::BACKUP_STATUS.to_owned(), json!(status).to_string())].into());
         let snapshot = |id: &str, cluster: &str, second| Snapshot {
             id: id.to_owned(),
             host: volume.claim_name(),

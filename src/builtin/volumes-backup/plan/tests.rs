@@ -11,6 +11,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_types::keys;
 use serde_json::json;
 
 use super::deleted::DeletedVolumes;
@@ -19,11 +20,11 @@ use super::presence::Presence;
 use super::selection::Selection;
 use super::source::{Copies, Source};
 use super::{PlanError, history, protection, relocate, restore, retention};
+use crate::Volume;
 use crate::local_storage::trash::TrashedVolume;
 use crate::repository::config::{Policy, Status};
 use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
 use crate::tests::volume;
-use crate::{STATUS_ANNOTATION, Volume};
 
 const CLAIMS: [&str; 2] = ["photos", "db"];
 const OURS: &str = "ours";
@@ -156,7 +157,7 @@ impl World {
             };
             let bound = self.bound.get_mut(&volume.claim.name).unwrap();
             bound.object.metadata.annotations =
-                Some([(STATUS_ANNOTATION.to_owned(), json!(status).to_string())].into());
+                Some([(keys::BACKUP_STATUS.to_owned(), json!(status).to_string())].into());
             self.last_good.insert(volume.name.clone(), snapshot.clone());
         }
         self.store(snapshot, writer);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::app::App;
@@ -262,7 +263,7 @@ mod tests {
                 user("Deployment", "stopped", "pi", "/srv/share", json!({})),
             ],
             claims: vec![
-                json!({"metadata": {"labels": {workload::PROJECT_LABEL: "down"}}, "spec": {"volumeName": "pv"}}),
+                json!({"metadata": {"labels": {keys::COMPOSE_PROJECT: "down"}}, "spec": {"volumeName": "pv"}}),
             ],
             volumes: vec![
                 json!({"metadata": {"name": "pv"}, "spec": {"hostPath": {"path": "/srv/share/b"}}}),

@@ -12,14 +12,13 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, Patch};
 use sampan_config::Settings;
 use sampan_ops::data_dir::NEW_BRANCH_FILE;
+use sampan_types::keys::{self, BACKUP_BRANCH};
 use sampan_util::disk;
 use serde_json::json;
 
 use super::config::{Config, VOLUMES};
 use super::{NAMESPACE, unless_forbidden};
 
-/// On the namespace `kube-system`: the lineage without the UID. There it outlasts `sampan backup setup --off`.
-const BRANCH_ANNOTATION: &str = "sampan.io/backup-branch";
 const SEPARATOR: char = '/';
 const NAME_LENGTH: usize = 8;
 /// Long enough for a restored server to become the leader.
@@ -54,7 +53,7 @@ pub(crate) async fn load(client: &Client) -> anyhow::Result<String> {
         return Ok(String::new());
     };
     let uid = system.metadata.uid.clone().unwrap_or_default();
-    let Some(branches) = annotation(&system.metadata, BRANCH_ANNOTATION) else {
+    let Some(branches) = annotation(&system.metadata, BACKUP_BRANCH) else {
         return Ok(uid);
     };
 
@@ -63,7 +62,7 @@ pub(crate) async fn load(client: &Client) -> anyhow::Result<String> {
         |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
     anyhow::ensure!(
         branches.split(SEPARATOR).all(is_name),
-        "the annotation {BRANCH_ANNOTATION} of namespace {NAMESPACE} is invalid: {branches:?}"
+        "the annotation {BACKUP_BRANCH} of namespace {NAMESPACE} is invalid: {branches:?}"
     );
     Ok(format!("{uid}{SEPARATOR}{branches}"))
 }
@@ -81,11 +80,11 @@ pub(crate) async fn branch_if_restored(client: &Client, settings: &Settings) -> 
 
     let system: Namespace = client.get(None, NAMESPACE).await?;
     let name = format!("{:0NAME_LENGTH$x}", rand::random::<u32>());
-    let branches = match annotation(&system.metadata, BRANCH_ANNOTATION) {
+    let branches = match annotation(&system.metadata, BACKUP_BRANCH) {
         Some(earlier) => format!("{earlier}{SEPARATOR}{name}"),
         None => name.clone(),
     };
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {BRANCH_ANNOTATION: branches}}}));
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {BACKUP_BRANCH: branches}}}));
     let patched = client.patch::<Namespace>(None, NAMESPACE, &patch).await;
     patched.context("cannot start the restored cluster's branch of backups")?;
 

@@ -177,13 +177,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{STATUS_ANNOTATION, WORK_DIRECTORY};
+    use crate::WORK_DIRECTORY;
+    use sampan_types::keys;
 
     fn volume_at(path: &Path, status: serde_json::Value) -> Volume {
         let mut volume = crate::tests::volume("inbox");
         volume.path = path.to_owned();
         volume.object.metadata.annotations =
-            Some([(STATUS_ANNOTATION.to_owned(), status.to_string())].into());
+            Some([(keys::BACKUP_STATUS.to_owned(), status.to_string())].into());
         volume
     }
 

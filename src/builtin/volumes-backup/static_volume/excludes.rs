@@ -11,15 +11,13 @@ use anyhow::Context as _;
 use sampan_client::nodes::annotation;
 use sampan_config::{Settings, VOLUME_ROOTS_FILE};
 use sampan_replication::host::REPLICAS;
+use sampan_types::keys::{self, BACKUP_EXCLUDE};
 use sampan_util::disk;
 
 use crate::overlap::{self, Overlap};
 use crate::stage::entry::{Entry, check_depth};
 use crate::{REPLACED, Volume, WORK_DIRECTORY};
 
-const ANNOTATION: &str = "sampan.io/backup-exclude";
-/// On each static PersistentVolume: the repositories that are directories, one on each line. A kubelet cannot read their Secrets.
-pub(crate) const REPOSITORIES_ANNOTATION: &str = "sampan.io/backup-repositories";
 /// After a migration, k3s's directories hold the same keys.
 const PRIVATE: [&str; 5] = [
     "/etc/sampan",
@@ -47,7 +45,7 @@ const PROVISIONED: [&str; 4] = [
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "annotation {ANNOTATION}: expected names or paths inside the volume, with * as the only wildcard, but found {0:?}"
+    "annotation {BACKUP_EXCLUDE}: expected names or paths inside the volume, with * as the only wildcard, but found {0:?}"
 )]
 pub(crate) struct InvalidPattern(String);
 
@@ -56,7 +54,7 @@ pub(crate) fn add(volume: &mut Volume, path: &Path) {
     let relative = path.strip_prefix(&volume.path).ok().and_then(Path::to_str);
     if let Some(relative) = relative.filter(|text| !text.contains([',', '\n', '*', '?', '['])) {
         let annotations = volume.object.metadata.annotations.get_or_insert_default();
-        let patterns = annotations.entry(ANNOTATION.to_owned()).or_default();
+        let patterns = annotations.entry(BACKUP_EXCLUDE.to_owned()).or_default();
         patterns.push_str(",/");
         patterns.push_str(relative);
     }
@@ -87,7 +85,7 @@ impl Excludes {
                 .cloned()
                 .chain(repository.map(Path::to_owned)),
         );
-        let repositories = annotation(&volume.object.metadata, REPOSITORIES_ANNOTATION);
+        let repositories = annotation(&volume.object.metadata, keys::BACKUP_REPOSITORIES);
         private.extend(repositories.unwrap_or_default().lines().map(PathBuf::from));
         let inode_of = |path: &Path| path.metadata().ok().as_ref().map(inode);
         let private = BTreeSet::from_iter(private.iter().filter_map(|path| inode_of(path)));
@@ -138,7 +136,7 @@ impl Excludes {
     }
 
     pub(crate) fn of_owner(volume: &Volume) -> Result<Self, InvalidPattern> {
-        Self::parse(annotation(&volume.object.metadata, ANNOTATION).unwrap_or_default())
+        Self::parse(annotation(&volume.object.metadata, BACKUP_EXCLUDE).unwrap_or_default())
     }
 
     fn parse(text: &str) -> Result<Self, InvalidPattern> {

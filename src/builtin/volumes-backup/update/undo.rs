@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::SignedDuration;
+use sampan_types::keys::BACKUP_BEFORE_UPDATES;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::ContainerImage;
 use super::history::{Attempt, ImageHistory, Update, UpdateKind, runs};
 use super::workload::{self, Images};
-use super::{CLAIM_ANNOTATION, ContainerImage};
 
 /// The replicas of a StatefulSet get one update within this time.
 const ROLLOUT_WINDOW: SignedDuration = SignedDuration::from_hours(24);
@@ -67,7 +68,7 @@ pub enum UndoError {
         versions: String,
     },
     #[error(
-        "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, annotate it with {CLAIM_ANNOTATION}=false"
+        "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, annotate it with {BACKUP_BEFORE_UPDATES}=false"
     )]
     NoSnapshot { claim: String, reason: String },
     #[error(

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::ContainerImage;
 
-/// On the workloads and Pods of a Compose project.
-pub const PROJECT_LABEL: &str = "compose.sampan.io/project";
 pub(crate) const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 /// Images by `KIND/NAME/CONTAINER`, within one namespace.
@@ -41,7 +40,7 @@ pub fn of(object: &Value) -> String {
 }
 
 pub(crate) fn is_of_project(object: &Value) -> bool {
-    object["metadata"]["labels"][PROJECT_LABEL].is_string()
+    object["metadata"]["labels"][keys::COMPOSE_PROJECT].is_string()
 }
 
 fn spec_pointer(object: &Value) -> &'static str {

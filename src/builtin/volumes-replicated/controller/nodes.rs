@@ -8,7 +8,8 @@ use sampan_client::{Client, Error};
 use sampan_replication::protocol::arbiter::{Move, Presence};
 use sampan_replication::protocol::{Mode, State};
 use sampan_replication::resource::{MAX_VOLUMES, ReplicatedVolume};
-use sampan_volumes::{RECOVER_ANNOTATION, local_storage};
+use sampan_types::keys;
+use sampan_volumes::local_storage;
 
 use super::{Controller, GRACE};
 use crate::cluster::Cluster;
@@ -190,7 +191,7 @@ impl Controller {
 fn is_lost_with_backup(cluster: &Cluster, volume: &ReplicatedVolume, state: &State) -> bool {
     cluster
         .persistent_volume(volume)
-        .is_some_and(|bound| annotation(&bound.metadata, RECOVER_ANNOTATION).is_some())
+        .is_some_and(|bound| annotation(&bound.metadata, keys::RECOVER).is_some())
         && state
             .assignment
             .nodes()

@@ -11,14 +11,14 @@ use sampan_client::{
     Client, DeleteOptions, Error, Lister, ObjectKey, Patch, Reconcile, Reconciler, Recorder,
     unless_gone,
 };
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
 use super::inventory::{Inventory, Reason};
 use super::k3s::{self, K3sConfig};
 use super::{
-    NODE_ANNOTATION, PROVISIONED_BY, PROVISIONER, Report, SELECTED_NODE, UnprovisionedClaim,
-    directory, is_to_be_deleted, observe,
+    PROVISIONED_BY, Report, SELECTED_NODE, UnprovisionedClaim, directory, is_to_be_deleted, observe,
 };
 use crate::sharing;
 
@@ -141,7 +141,7 @@ impl Controller {
         client: &Client,
     ) -> Result<(), Error> {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
-        let node_name = annotation(&volume.metadata, NODE_ANNOTATION).unwrap_or_default();
+        let node_name = annotation(&volume.metadata, keys::VOLUME_NODE).unwrap_or_default();
         let Some(node) = nodes.get(None, node_name) else {
             let message = format!(
                 "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, or bring its last snapshot to another node with `sampan volume move`"
@@ -192,7 +192,7 @@ pub fn persistent_volume(
         "apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {
             "name": name,
-            "annotations": {PROVISIONED_BY: PROVISIONER, NODE_ANNOTATION: node.metadata.name},
+            "annotations": {PROVISIONED_BY: keys::LOCAL_PATH_PROVISIONER, keys::VOLUME_NODE: node.metadata.name},
         },
         "spec": {
             "accessModes": spec.access_modes,

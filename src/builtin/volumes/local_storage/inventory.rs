@@ -17,15 +17,15 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::{OwnNode, annotation};
 use sampan_client::{Client, Error, Patch};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::trash::{Trash, TrashedVolume};
 use crate::position::DirectoryPosition;
+
 pub use plan::{KnownVolume, Survey};
 
-/// On a Node: its [`Inventory`]. `sampan why` reads it too.
-pub const ANNOTATION: &str = "sampan.io/unused-volumes";
 /// How the ID of an unclaimed directory begins.
 pub const UNCLAIMED_PREFIX: &str = "unclaimed-";
 /// All annotations of a Node share 256 KiB.
@@ -163,7 +163,7 @@ pub struct Inventory {
 
 impl Inventory {
     pub fn of(node: &Node) -> Self {
-        let text = annotation(&node.metadata, ANNOTATION).unwrap_or_default();
+        let text = annotation(&node.metadata, keys::UNUSED_VOLUMES).unwrap_or_default();
         let mut inventory: Self = serde_json::from_str(text).unwrap_or_default();
         inventory.volumes.retain(UnusedVolume::is_well_formed);
         for volume in &mut inventory.volumes {
@@ -216,7 +216,9 @@ pub async fn forget(client: &Client, node: &str, removed: &[PathBuf]) -> Result<
             .any(|path| path.file_name() == volume.path.file_name())
     });
     let text = serde_json::json!(inventory).to_string();
-    let patch = Patch::Merge(serde_json::json!({"metadata": {"annotations": {ANNOTATION: text}}}));
+    let patch = Patch::Merge(
+        serde_json::json!({"metadata": {"annotations": {keys::UNUSED_VOLUMES: text}}}),
+    );
     client.patch::<Node>(None, node, &patch).await.map(drop)
 }
 
@@ -255,5 +257,5 @@ async fn report(node: &OwnNode, survey: Survey, trash: Trash) -> anyhow::Result<
     let inventory = found.for_report(before.unwrap_or_default());
     let text = serde_json::to_string(&inventory)?;
     let text = Some(text.as_str()).filter(|_| inventory != Inventory::default());
-    Ok(node.annotate(ANNOTATION, text).await?)
+    Ok(node.annotate(keys::UNUSED_VOLUMES, text).await?)
 }

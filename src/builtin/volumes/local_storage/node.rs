@@ -11,18 +11,18 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::{OwnNode, annotation};
 use sampan_client::{Client, Error, Lister, ObjectKey, Reconcile, Reconciler, Recorder};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 use tokio::sync::Notify;
 
-use super::SYSTEM_NAMESPACE;
 use super::claim::ClaimTemplate;
 use super::inventory::{self, KnownVolume, Survey};
 use super::k3s::{self, K3sConfig};
 use super::roots::Roots;
 use super::trash::{self, Trash, TrashedVolume};
 use super::{
-    CONFIG, CONFIG_KEY, NODE_ANNOTATION, REPORT_ANNOTATION, Report, UnprovisionedClaim, directory,
-    is_ours, is_to_be_deleted, observe,
+    CONFIG, CONFIG_KEY, Report, SYSTEM_NAMESPACE, UnprovisionedClaim, directory, is_ours,
+    is_to_be_deleted, observe,
 };
 
 const DISK_RETRY: Duration = Duration::from_secs(30);
@@ -109,7 +109,7 @@ impl Reconcile for Provisioner {
             }
         }
 
-        volumes.retain(|volume| annotation(&volume.metadata, NODE_ANNOTATION) == Some(&name));
+        volumes.retain(|volume| annotation(&volume.metadata, keys::VOLUME_NODE) == Some(&name));
         self.remember_claims(&volumes, &claims);
         for volume in volumes.iter().filter(|volume| is_bound(volume)) {
             self.put_back(api, volume).await;
@@ -135,7 +135,7 @@ impl Reconcile for Provisioner {
             .ok()
             .filter(|_| report != Report::default());
         self.node
-            .annotate(REPORT_ANNOTATION, text.as_deref())
+            .annotate(keys::LOCAL_VOLUMES, text.as_deref())
             .await?;
         surveyed
     }
@@ -324,8 +324,8 @@ pub fn skips_trash(
     class: Option<&StorageClass>,
     claim: Option<&PersistentVolumeClaim>,
 ) -> bool {
-    let setting = annotation(&volume.metadata, trash::ENABLED_ANNOTATION)
-        .or_else(|| annotation(&class?.metadata, trash::ENABLED_ANNOTATION));
+    let setting = annotation(&volume.metadata, keys::TRASH)
+        .or_else(|| annotation(&class?.metadata, keys::TRASH));
     let mut owners = claim
         .into_iter()
         .flat_map(|claim| claim.metadata.owner_references.iter().flatten());

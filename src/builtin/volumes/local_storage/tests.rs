@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use sampan_client::testing::FakeServer;
+use sampan_types::keys::{LOCAL_PATH_PROVISIONER, READ_WRITE_MANY};
 
 use super::*;
 use crate::local_storage::testing::{object, scratch};
@@ -91,7 +92,7 @@ fn a_class_opts_in_to_shared_claims() {
             "metadata": {"annotations": {SELECTED_NODE: "a"}}, "spec": {"accessModes": ["ReadWriteMany"]},
         }));
         let class = object(
-            json!({"metadata": {"annotations": {SHARING_ANNOTATION: setting}}, "provisioner": ""}),
+            json!({"metadata": {"annotations": {READ_WRITE_MANY: setting}}, "provisioner": ""}),
         );
         assert_eq!(UnprovisionedClaim { claim, class }.node(), expected);
     }
@@ -103,7 +104,10 @@ async fn an_upgrade_leaves_the_users_classes_alone() {
         ("local-path", vec![("example.test/x", "true")]),
         (
             "fast",
-            vec![("example.test/x", "true"), (PROVISIONER, "false")],
+            vec![
+                ("example.test/x", "true"),
+                (LOCAL_PATH_PROVISIONER, "false"),
+            ],
         ),
     ] {
         let server = FakeServer::new();

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use sampan_config::VOLUME_TRASH_DIRECTORY as DIRECTORY;
+use sampan_types::keys;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
@@ -22,8 +23,6 @@ use super::claim::ClaimTemplate;
 use super::{directory, inventory};
 use crate::position::DirectoryPosition;
 
-/// On a StorageClass or a PersistentVolume: `false` deletes the data at once.
-pub(super) const ENABLED_ANNOTATION: &str = "sampan.io/trash";
 pub(super) const FORMAT: u32 = 1;
 pub const TTL: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The extensions of a record: while the volume is whole, and once its deletion has begun.

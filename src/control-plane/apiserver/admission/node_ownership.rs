@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_api::Status;
 use sampan_api::meta::{at, items, remove, text};
 use sampan_client::{Resource as _, node_trust, nodes};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::{forbidden, writes};
@@ -96,7 +97,7 @@ fn owner(slice: &Value) -> &str {
 
 /// A node that reports its DNS addresses writes its slice only while no leader does.
 fn is_left_to(node: &Node, old: Option<&Value>) -> bool {
-    let mark = ["metadata", "annotations", nodes::DNS_LEADER_MARK];
+    let mark = ["metadata", "annotations", keys::WRITTEN_BY_LEADER];
     nodes::publishes_own_dns(node) || old.is_none_or(|old| at(old, &mark).is_null())
 }
 
@@ -156,8 +157,8 @@ mod tests {
     #[test]
     fn a_reporting_node_writes_only_what_no_leader_has_written() {
         let annotated = |key: &str| json!({"metadata": {"annotations": {key: "x"}}});
-        let reporting = serde_json::from_value(annotated(nodes::DNS_ANNOTATION)).unwrap();
-        let of_leader = annotated(nodes::DNS_LEADER_MARK);
+        let reporting = serde_json::from_value(annotated(keys::DNS_ADDRESSES)).unwrap();
+        let of_leader = annotated(keys::WRITTEN_BY_LEADER);
         assert!(is_left_to(&reporting, None));
         assert!(is_left_to(&reporting, Some(&json!({}))));
         assert!(!is_left_to(&reporting, Some(&of_leader)));

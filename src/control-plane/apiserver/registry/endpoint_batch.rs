@@ -7,7 +7,7 @@ use std::time::Duration;
 use sampan_api::meta::{at, items, text};
 use sampan_api::site;
 use sampan_client::WatchEvent;
-use sampan_client::site::{CUT_OFF_ANNOTATION, UNREACHABLE_ANNOTATION};
+use sampan_types::keys;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -44,7 +44,7 @@ enum Reach {
 const SHARED_FIELDS: [&[&str]; 3] = [
     &["ports"],
     &["metadata", "labels"],
-    &["metadata", "annotations", CUT_OFF_ANNOTATION],
+    &["metadata", "annotations", keys::CUT_OFF_PODS],
 ];
 
 /// The urgency for the node `own` of a change to a slice. A slice or a Node that does not exist is `Null`.
@@ -109,7 +109,7 @@ fn reach(endpoint: &Value, node: &Value, own: &str, own_node: &Value) -> Reach {
     let mut node_addresses = items(node, &["status", "addresses"]).iter();
     let addresses = items(endpoint, &["addresses"]);
     let is_of_host = node_addresses.any(|entry| addresses.contains(&entry["address"]));
-    let mut unreachable = annotation(own_node, UNREACHABLE_ANNOTATION).split(',');
+    let mut unreachable = annotation(own_node, keys::UNREACHABLE_NODES).split(',');
     if !is_of_host && unreachable.any(|listed| listed == name) {
         Reach::Unreachable
     } else {
@@ -173,7 +173,7 @@ mod tests {
 
     fn get_node(name: &str) -> Value {
         let site = if name.starts_with("shed") { "a" } else { "b" };
-        let annotations = json!({site::ANNOTATION: site, UNREACHABLE_ANNOTATION: "pi,van"});
+        let annotations = json!({site::ANNOTATION: site, keys::UNREACHABLE_NODES: "pi,van"});
         json!({"metadata": {"annotations": annotations}, "status": {"addresses": [{"address": "host"}]}})
     }
 

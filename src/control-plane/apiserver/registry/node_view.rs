@@ -7,7 +7,7 @@ use sampan_api::meta::{at, at_mut, items, items_mut, remove, set};
 use sampan_api::{Options, ResourceDef, UserInfo, text};
 use sampan_client::node_transport::{COMPRESSED, NODE_VIEW};
 use sampan_client::node_trust::is_component_user;
-use sampan_client::site::UNREACHABLE_ANNOTATION;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::cache::Event;
@@ -42,10 +42,10 @@ const OF_ANOTHER_NODE: Paths = &[
 ];
 /// The prefixes of the annotations in which a node and the servers exchange orders and reports, up to once a second.
 const OWN_ANNOTATIONS: [&str; 4] = [
-    UNREACHABLE_ANNOTATION,
-    "volume-task.sampan.io/",
-    "volume-report.sampan.io/",
-    "sampan.io/upgrade",
+    keys::UNREACHABLE_NODES,
+    keys::VOLUME_TASK_PREFIX,
+    keys::VOLUME_REPORT_PREFIX,
+    keys::UPGRADE,
 ];
 const OF_A_CONDITION: Paths = &[&["type"], &["status"], &["lastTransitionTime"]];
 

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::claims_of;
 use sampan_client::{Change, Lister, ObjectKey};
+use sampan_types::keys;
 use sampan_util::Clock;
 
 use super::{Observed, Volume, in_use, reported};
@@ -18,8 +19,6 @@ use crate::runtime::Watches;
 use crate::{nodes, owner, pods};
 
 const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
-/// On a PersistentVolume that `sampan volume` is working on. Kubelets do not mount it.
-const HOLD: &str = "sampan.io/hold";
 
 pub(super) struct AttachmentSources {
     nodes: Lister<Node>,
@@ -155,7 +154,7 @@ impl AttachmentSources {
         let is_needed = driver.is_none_or(|driver| driver.spec.attach_required != Some(false));
         // A pod that only waits for the hold to end must not keep the volume from the node that copies it.
         let is_waiting =
-            annotation(&found.metadata, HOLD).is_some() && pods::phase(pod) == "Pending";
+            annotation(&found.metadata, keys::HOLD).is_some() && pods::phase(pod) == "Pending";
         (is_bound && is_needed && !is_waiting && uses(pod, &claim)).then_some(volume)
     }
 

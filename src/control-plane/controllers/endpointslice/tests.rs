@@ -1,5 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
+use sampan_types::keys::CUT_OFF_PODS;
+
 use super::*;
 use crate::fixtures::{at, make_ready, object, pod};
 
@@ -146,7 +148,7 @@ fn only_a_pod_that_lacks_nothing_but_its_node_is_listed_as_cut_off() {
         deleted,
     ];
     let mut slice = created(&plan(&observed(pods, Vec::new())));
-    let listed = nodes::annotation(&slice.metadata, CUT_OFF_ANNOTATION);
+    let listed = nodes::annotation(&slice.metadata, CUT_OFF_PODS);
     assert_eq!(listed, Some("healthy"));
     let mut endpoints = slice.endpoints.iter().flatten();
     assert!(endpoints.all(|endpoint| endpoint.conditions.as_ref().unwrap().ready == Some(false)));
@@ -154,6 +156,6 @@ fn only_a_pod_that_lacks_nothing_but_its_node_is_listed_as_cut_off() {
     slice.metadata.name = Some("web-1".to_owned());
     let gated = marked("healthy", 2, "NodeNotReady", "True", "False");
     let lines = plan(&observed(vec![gated], vec![slice])).lines();
-    let removal = format!("\"{CUT_OFF_ANNOTATION}\":null");
+    let removal = format!("\"{CUT_OFF_PODS}\":null");
     assert!(lines[0].contains(&removal), "{lines:?}");
 }

@@ -1,7 +1,9 @@
 #![allow(clippy::unwrap_used)]
 
+use RecordType::{A, AAAA, CNAME, MX, NS, PTR, SRV, TXT};
 use k8s_openapi::api::core::v1;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::*;
@@ -116,8 +118,6 @@ fn ask(records: &Records, name: &str, kind: RecordType) -> Vec<String> {
 fn check(name: &str, kind: RecordType, expected: &[&str]) {
     assert_eq!(ask(&records(), name, kind), expected, "{name} {kind}");
 }
-
-use RecordType::{A, AAAA, CNAME, MX, NS, PTR, SRV, TXT};
 
 #[test]
 fn services_by_address() {
@@ -311,8 +311,7 @@ fn changes_leave_nothing_behind() {
 
 fn set_aliases(records: &mut Records, name: &str, cluster_ip: &str, aliases: &str) {
     let mut service = service("shop", name, json!({"clusterIP": cluster_ip}));
-    service.metadata.annotations =
-        Some([(crate::ALIASES_ANNOTATION.into(), aliases.into())].into());
+    service.metadata.annotations = Some([(keys::DNS_ALIASES.into(), aliases.into())].into());
     records.set_service(&service);
 }
 

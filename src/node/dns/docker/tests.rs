@@ -2,6 +2,7 @@
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use sampan_types::keys::{COMPOSE_PROJECT, DOCKER_NAMES};
 use serde_json::{Value, from_value, json};
 
 use super::*;
@@ -10,7 +11,7 @@ use super::*;
 fn records() -> Records {
     let mut records = Records::new("cluster.local").unwrap();
     for project in ["edge", "wiki", "blog"] {
-        let metadata = json!({"name": project, "labels": {PROJECT_LABEL: project}});
+        let metadata = json!({"name": project, "labels": {COMPOSE_PROJECT: project}});
         records
             .docker
             .set_namespace(&from_value(metadata).unwrap(), true);
@@ -33,7 +34,7 @@ fn records() -> Records {
     ];
     for (number, (namespace, name, names)) in (1..).zip(services) {
         let service = json!({
-            "metadata": {"namespace": namespace, "name": name, "annotations": {NAMES_ANNOTATION: names}},
+            "metadata": {"namespace": namespace, "name": name, "annotations": {DOCKER_NAMES: names}},
             "spec": {"clusterIP": format!("10.43.0.{number}")},
         });
         records.set_service(&from_value(service).unwrap());
@@ -142,7 +143,7 @@ fn a_service_finds_its_own_pods_under_its_name() {
 #[test]
 fn a_service_has_a_limited_number_of_names() {
     let names = "app,".repeat(2 * MAX_NAMES);
-    let service = json!({"metadata": {"annotations": {NAMES_ANNOTATION: names}}});
+    let service = json!({"metadata": {"annotations": {DOCKER_NAMES: names}}});
     let mut docker = DockerNames::default();
     docker.add(
         &ObjectKey::new("other", "app"),

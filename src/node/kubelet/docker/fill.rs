@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use rustix::fs::{RenameFlags, XattrFlags, renameat, renameat_with};
 use rustix::io::Errno;
+use sampan_types::keys;
 
 use super::copy::{copy_attributes, copy_tree, create_directory, open_below};
 use super::image_root::ImageRoot;
-use super::{Error, FILL_VOLUMES, charged_copy, entries, fd_path};
+use super::{Error, charged_copy, entries, fd_path};
 use crate::env::Environment;
 use crate::volumes::{self, MountedVolume, MountedVolumes, subpath};
 use crate::{mounts, pod};
@@ -34,7 +35,7 @@ const FILLED_XATTR: &str = "user.sampan.filled";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
-/// A mount of a volume that is listed in [`FILL_VOLUMES`].
+/// A mount of a volume that is listed in [`keys::DOCKER_FILL_VOLUMES`].
 pub(super) struct FillTarget {
     name: String,
     volume: MountedVolume,
@@ -52,7 +53,7 @@ pub(super) fn targets(
     let is_fillable =
         |volume: &Volume| volume.empty_dir.is_some() || pod::claim_name(pod, volume).is_some();
     let mut targets = Vec::new();
-    for name in entries(pod, FILL_VOLUMES) {
+    for name in entries(pod, keys::DOCKER_FILL_VOLUMES) {
         let mut declared = pod::spec(pod).volumes.iter().flatten();
         if !declared.any(|volume| volume.name == name && is_fillable(volume)) {
             return Err(Error::NotFillable(name.to_owned()));

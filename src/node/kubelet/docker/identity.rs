@@ -1,12 +1,13 @@
 //! Resolves the names of a container's user and groups in its image.
 //!
-//! The annotations can do only what the image itself could, with its `USER` and `/etc/group`.
+//! The annotations can do only what the image itself could, with its `keys::DOCKER_USER` and `/etc/group`.
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use sampan_cri::runtime::v1::{ContainerConfig, Int64Value};
+use sampan_types::keys;
 
 use super::image_root::ImageRoot;
-use super::{Error, GROUP_ADD, USER, entries};
+use super::{Error, entries};
 use crate::config::security::ImageUser;
 use crate::pod;
 
@@ -15,7 +16,7 @@ const GROUPS_FILE: &str = "/etc/group";
 
 /// What the annotations request for one container.
 pub(super) struct IdentityNames {
-    /// `USER[:GROUP]`
+    /// `keys::DOCKER_USER[:GROUP]`
     user: Option<String>,
     added_groups: Vec<String>,
 }
@@ -35,11 +36,11 @@ impl IdentityNames {
         let run_as_user = own
             .and_then(|own| own.run_as_user)
             .or_else(|| shared?.run_as_user);
-        let user = values(pod, USER, container)?
+        let user = values(pod, keys::DOCKER_USER, container)?
             .pop()
             .filter(|_| run_as_user.is_none());
 
-        let added_groups = values(pod, GROUP_ADD, container)?;
+        let added_groups = values(pod, keys::DOCKER_GROUP_ADD, container)?;
         let policy = shared.and_then(|shared| shared.supplemental_groups_policy.as_deref());
         if policy == Some("Strict") && !added_groups.is_empty() {
             return Err(Error::StrictGroups);

@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _,
 
 use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 use sampan_cri::runtime::v1::{ContainerConfig, LinuxContainerConfig};
+use sampan_types::keys::{DOCKER_FILL_VOLUMES, DOCKER_GROUP_ADD, DOCKER_USER};
 use serde_json::{Value, json};
 
 use super::image_root::ImageRoot;
@@ -79,7 +80,7 @@ impl Scratch {
         );
         let mut pod = pod_of(json!({"volumes": [{"name": "v", kind: {}}],
             "containers": [{"name": "a", "volumeMounts": Vec::from_iter(mounts)}]}));
-        pod.metadata.annotations = Some([(FILL_VOLUMES.into(), "v".into())].into());
+        pod.metadata.annotations = Some([(DOCKER_FILL_VOLUMES.into(), "v".into())].into());
         let volume = MountedVolume {
             path: self.path("volume"),
             read_only,
@@ -283,8 +284,8 @@ fn identity(
         pod_of(json!({"securityContext": context, "containers": [{"name": "a"}, {"name": "b"}]}));
     pod.metadata.annotations = Some(
         [
-            (USER.into(), user.into()),
-            (GROUP_ADD.into(), groups.into()),
+            (DOCKER_USER.into(), user.into()),
+            (DOCKER_GROUP_ADD.into(), groups.into()),
         ]
         .into(),
     );

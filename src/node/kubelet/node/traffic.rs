@@ -10,19 +10,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use sampan_client::traffic::Cause;
 use sampan_client::{Client, Error, Patch};
+use sampan_types::keys::{self, TRAFFIC_BYTES};
 use sampan_util::Shutdown;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::lease::NAMESPACE;
-
-const MONTH: &str = "sampan.io/traffic-month";
-const BYTES: &str = "sampan.io/traffic-bytes";
-const INTERFACE: &str = "sampan.io/traffic-interface";
-const BOOT_ID: &str = "sampan.io/traffic-boot-id";
-const COUNTER: &str = "sampan.io/traffic-counter";
-const ALLOWANCE: &str = "sampan.io/traffic-allowance";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The first poll waits for the Lease, and is repeated at this interval until it gets it.
@@ -58,11 +52,11 @@ pub fn month_of(time: Timestamp) -> String {
 /// The node's `--link-allowance` in bytes.
 pub fn allowance_of(lease: &Lease) -> Option<u64> {
     let annotations = lease.metadata.annotations.as_ref()?;
-    annotations.get(ALLOWANCE)?.parse().ok()
+    annotations.get(keys::TRAFFIC_ALLOWANCE)?.parse().ok()
 }
 
 fn key_of(cause: Cause) -> String {
-    format!("{BYTES}-{}", cause.key())
+    format!("{TRAFFIC_BYTES}-{}", cause.key())
 }
 
 impl Traffic {
@@ -72,12 +66,12 @@ impl Traffic {
         let count_of = |cause| Some((cause, text(&key_of(cause))?.parse().ok()?));
         Some(Self {
             causes: Cause::ALL.into_iter().filter_map(count_of).collect(),
-            month: text(MONTH)?,
-            bytes: text(BYTES)?.parse().ok()?,
+            month: text(keys::TRAFFIC_MONTH)?,
+            bytes: text(TRAFFIC_BYTES)?.parse().ok()?,
             last: Reading {
-                boot_id: text(BOOT_ID)?,
-                interface: text(INTERFACE)?,
-                counter: text(COUNTER)?.parse().ok()?,
+                boot_id: text(keys::TRAFFIC_BOOT_ID)?,
+                interface: text(keys::TRAFFIC_INTERFACE)?,
+                counter: text(keys::TRAFFIC_COUNTER)?.parse().ok()?,
             },
         })
     }
@@ -88,11 +82,11 @@ impl Traffic {
 
     fn annotations(&self) -> BTreeMap<String, String> {
         let totals = [
-            (MONTH, self.month.clone()),
-            (BYTES, self.bytes.to_string()),
-            (BOOT_ID, self.last.boot_id.clone()),
-            (INTERFACE, self.last.interface.clone()),
-            (COUNTER, self.last.counter.to_string()),
+            (keys::TRAFFIC_MONTH, self.month.clone()),
+            (TRAFFIC_BYTES, self.bytes.to_string()),
+            (keys::TRAFFIC_BOOT_ID, self.last.boot_id.clone()),
+            (keys::TRAFFIC_INTERFACE, self.last.interface.clone()),
+            (keys::TRAFFIC_COUNTER, self.last.counter.to_string()),
         ];
         let causes = self.causes.iter();
         let causes = causes.map(|(cause, bytes)| (key_of(*cause), bytes.to_string()));
@@ -272,7 +266,8 @@ impl Reporter {
         });
         if is_due {
             let mut annotations = json!(count.annotations());
-            annotations[ALLOWANCE] = json!(self.to.allowance.map(|bytes| bytes.to_string()));
+            annotations[keys::TRAFFIC_ALLOWANCE] =
+                json!(self.to.allowance.map(|bytes| bytes.to_string()));
             let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
             client.patch::<Lease>(Some(NAMESPACE), node, &patch).await?;
             self.reported = Some((Instant::now(), count.clone()));

@@ -2,22 +2,14 @@
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::nodes::annotation;
+use sampan_types::keys::{self, RECOVER};
 
-/// Blocks mounting the volume; the value is the reason.
-pub const HOLD_ANNOTATION: &str = "sampan.io/hold";
-/// The only node that may mount the volume. Another may have an old copy at the same path.
-pub const MOVED_TO_ANNOTATION: &str = "sampan.io/moved-to";
-/// Set after `sampan restore --from`, until the volume's data is there: the time to restore, [`RECOVER_LATEST`] or [`RECOVER_IN_USE`].
-pub const RECOVER_ANNOTATION: &str = "sampan.io/recover";
 /// A static volume has files that may not be its data. Its Pods run, and its backups wait for the owner's choice.
 pub const RECOVER_IN_USE: &str = "in-use";
 /// The newest data is wanted, so an older directory gives way to the last snapshot.
 pub const RECOVER_LATEST: &str = "latest";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-const LOCAL_PATH_PROVISIONER: &str = "sampan.io/local-path";
-/// On a static volume that is backed up.
-const BACKUP_ANNOTATION: &str = "sampan.io/backup";
-/// The values of [`BACKUP_ANNOTATION`] that opt in.
+/// The values of [`keys::BACKUP`] that opt in.
 const OPTED_IN: [&str; 4] = ["true", "yes", "on", "1"];
 
 /// Keeps an app from filling a static volume with its defaults, or from writing to an outdated directory, before the snapshot is
@@ -26,26 +18,27 @@ pub(super) fn recovery_refusal(
     volume: &PersistentVolume,
     is_just_restored: bool,
 ) -> Option<String> {
-    let recovery = annotation(&volume.metadata, RECOVER_ANNOTATION);
-    let waits = if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH_PROVISIONER) {
-        recovery == Some(RECOVER_LATEST)
-    } else {
-        // No server restores a volume that has opted out since, nor removes its annotation.
-        let wanted = annotation(&volume.metadata, BACKUP_ANNOTATION)?;
-        OPTED_IN.contains(&wanted.trim().to_ascii_lowercase().as_str())
-            && (is_just_restored || recovery.is_some_and(|state| state != RECOVER_IN_USE))
-    };
+    let recovery = annotation(&volume.metadata, RECOVER);
+    let waits =
+        if annotation(&volume.metadata, PROVISIONED_BY) == Some(keys::LOCAL_PATH_PROVISIONER) {
+            recovery == Some(RECOVER_LATEST)
+        } else {
+            // No server restores a volume that has opted out since, nor removes its annotation.
+            let wanted = annotation(&volume.metadata, keys::BACKUP)?;
+            OPTED_IN.contains(&wanted.trim().to_ascii_lowercase().as_str())
+                && (is_just_restored || recovery.is_some_and(|state| state != RECOVER_IN_USE))
+        };
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     waits.then(|| {
         format!(
-            "the volume waits to be restored; see `sampan volume list`, or run `kubectl annotate pv {name} {RECOVER_ANNOTATION}-` to use it as it is"
+            "the volume waits to be restored; see `sampan volume list`, or run `kubectl annotate pv {name} {RECOVER}-` to use it as it is"
         )
     })
 }
 
 pub(super) fn refusal(volume: &PersistentVolume, node: &str) -> Option<String> {
-    let moved_to = annotation(&volume.metadata, MOVED_TO_ANNOTATION).filter(|to| *to != node);
-    let held = annotation(&volume.metadata, HOLD_ANNOTATION)
+    let moved_to = annotation(&volume.metadata, keys::MOVED_TO).filter(|to| *to != node);
+    let held = annotation(&volume.metadata, keys::HOLD)
         .map(|reason| format!("the volume is held: {reason}"));
     held.or(moved_to.map(|to| format!("the volume has moved to node {to}")))
 }
@@ -65,10 +58,10 @@ mod tests {
             (Some("latest"), false, true),
             (Some(RECOVER_IN_USE), false, false),
         ] {
-            let volume = json!({"metadata": {"annotations": {BACKUP_ANNOTATION: "true"}}});
+            let volume = json!({"metadata": {"annotations": {keys::BACKUP: "true"}}});
             let mut volume: PersistentVolume = serde_json::from_value(volume).unwrap();
             let annotations = volume.metadata.annotations.as_mut().unwrap();
-            annotations.extend(recovery.map(|state| (RECOVER_ANNOTATION.into(), state.into())));
+            annotations.extend(recovery.map(|state| (RECOVER.into(), state.into())));
             assert_eq!(recovery_refusal(&volume, is_just_restored).is_some(), waits);
         }
         assert_eq!(recovery_refusal(&PersistentVolume::default(), true), None);
@@ -77,11 +70,11 @@ mod tests {
     #[test]
     fn a_local_path_volume_waits_while_its_directory_may_be_replaced() {
         for (provisioner, recovery, waits) in [
-            (LOCAL_PATH_PROVISIONER, RECOVER_LATEST, true),
-            (LOCAL_PATH_PROVISIONER, "2026-07-01T00:00:00Z", false),
+            (keys::LOCAL_PATH_PROVISIONER, RECOVER_LATEST, true),
+            (keys::LOCAL_PATH_PROVISIONER, "2026-07-01T00:00:00Z", false),
             ("sampan.io/replicated", RECOVER_LATEST, false),
         ] {
-            let annotations = json!({PROVISIONED_BY: provisioner, RECOVER_ANNOTATION: recovery});
+            let annotations = json!({PROVISIONED_BY: provisioner, RECOVER: recovery});
             let volume = json!({"metadata": {"annotations": annotations}});
             let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
             assert_eq!(recovery_refusal(&volume, true).is_some(), waits);
@@ -91,7 +84,7 @@ mod tests {
     #[test]
     fn a_static_volume_that_has_opted_out_does_not_wait() {
         for (wanted, waits) in [("false", false), ("", false), (" Yes", true)] {
-            let annotations = json!({BACKUP_ANNOTATION: wanted, RECOVER_ANNOTATION: "latest"});
+            let annotations = json!({keys::BACKUP: wanted, RECOVER: "latest"});
             let volume = json!({"metadata": {"annotations": annotations}});
             let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
             assert_eq!(recovery_refusal(&volume, false).is_some(), waits);

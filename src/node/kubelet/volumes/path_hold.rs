@@ -7,9 +7,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
-
-/// Before the name of a hold. The value has the reason in its first line, and a path in each further one.
-pub const ANNOTATION_PREFIX: &str = "path-hold.sampan.io/";
+use sampan_types::keys;
 
 /// The reason for each held path.
 static HELD: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
@@ -25,7 +23,7 @@ pub fn annotation(reason: &str, paths: &BTreeSet<PathBuf>) -> String {
 pub fn enforce(node: &Node) {
     let mut held = BTreeMap::new();
     for (key, value) in node.metadata.annotations.iter().flatten() {
-        if key.starts_with(ANNOTATION_PREFIX)
+        if key.starts_with(keys::PATH_HOLD_PREFIX)
             && let Some((reason, paths)) = value.split_once('\n')
         {
             held.extend(paths.lines().map(|path| (path.into(), reason.to_owned())));

@@ -1,17 +1,20 @@
 //! Follows the [host devices](crate::host_devices) of a Pod. It costs nothing for a Pod without any.
 
-use crate::host_devices::{self, ANNOTATION, DeviceKeys};
-use crate::pod;
-use futures_util::future::select_all;
-use k8s_openapi::api::core::v1::Pod;
-use sampan_util::inotify::{FileWatch, FileWatcher};
-use sampan_util::task;
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_util::future::select_all;
+use k8s_openapi::api::core::v1::Pod;
+use sampan_types::keys;
+use sampan_util::inotify::{FileWatch, FileWatcher};
+use sampan_util::task;
 use tokio::time::Instant;
+
+use crate::host_devices::{self, DeviceKeys};
+use crate::pod;
 
 /// Time for udev to set a new device's group and links. It also limits the scans, since `/dev` reports writes to its devices.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -56,7 +59,7 @@ impl DeviceWatch {
         pod: &Arc<Pod>,
         watcher: &FileWatcher,
     ) -> Option<PresentDevices> {
-        let annotation = pod::annotation(pod, ANNOTATION);
+        let annotation = pod::annotation(pod, keys::DEVICES);
         let is_due = self.scan_at.take_if(|at| *at <= Instant::now()).is_some();
         if !is_due && annotation == self.annotation.as_deref() {
             return None;

@@ -4,10 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use sampan_api::user::well_known::KUBE_PROXY;
-use sampan_client::node_trust::{BOUND_ANNOTATION, extra, is_component_user};
+use sampan_client::node_trust::{extra, is_component_user};
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Credentials, Error, Reconcile, Reconciler};
 use sampan_pki::{CertificateInfo, NodeBinding, files};
+use sampan_types::keys;
 use sampan_util::Shutdown;
 
 use super::{JoinError, JoiningNode, Membership, is_unauthorized};
@@ -47,7 +48,7 @@ impl Reconcile for Binder {
                 Ok(true) => Ok(()),
                 Ok(false) => {
                     api.again_after(CHECK_INTERVAL);
-                    return self.node.annotate(BOUND_ANNOTATION, None).await;
+                    return self.node.annotate(keys::BOUND_CERTIFICATES, None).await;
                 }
                 Err(error) if is_unauthorized(&error) => membership.regain_access().await,
                 Err(_) => {
@@ -68,7 +69,9 @@ impl Reconcile for Binder {
                 return Ok(());
             }
         }
-        self.node.annotate(BOUND_ANNOTATION, Some("true")).await
+        self.node
+            .annotate(keys::BOUND_CERTIFICATES, Some("true"))
+            .await
     }
 }
 

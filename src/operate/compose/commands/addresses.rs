@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::Session;
@@ -47,9 +48,7 @@ impl Session {
 
 /// Whether an object is such a Service.
 pub(super) fn is_address(object: &Value) -> bool {
-    object
-        .annotation(sampan_dns::docker::NAMES_ANNOTATION)
-        .is_some()
+    object.annotation(keys::DOCKER_NAMES).is_some()
 }
 
 fn usual_address(range: &str, name: &str) -> Option<Ipv4Addr> {

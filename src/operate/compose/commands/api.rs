@@ -5,11 +5,12 @@ use sampan_api::registry::KindLocation;
 use sampan_api::resource::PatchType;
 use sampan_api::{Options, Target, Verb};
 use sampan_client::{Body, DeleteOptions, Error, ListParams, Request, Waiter, optional};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::Session;
 use super::error::{CommandError, Result};
-use crate::plan::{PROJECT_LABEL, SERVICE_LABEL};
+use crate::plan::PROJECT_LABEL;
 
 const FIELD_MANAGER: &str = "sampan-compose";
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
@@ -206,7 +207,7 @@ pub(super) fn label<'a>(object: &'a Value, key: &str) -> &'a str {
 
 /// The workload that an object serves; empty if it serves the whole project.
 pub(super) fn workload_of(object: &Value) -> &str {
-    label(object, SERVICE_LABEL)
+    label(object, keys::COMPOSE_SERVICE)
 }
 
 /// Whether the project made the object. A controller may copy our labels to objects of its own.
@@ -262,6 +263,6 @@ pub(super) fn is_server(node: &Value) -> bool {
 /// Whether a Service has an address of its own.
 pub(super) fn has_pool_address(service: &Value) -> bool {
     service
-        .condition("sampan.io/LoadBalancer")
+        .condition(keys::LOAD_BALANCER_CONDITION)
         .is_some_and(|condition| condition["reason"] == "AddressPool")
 }

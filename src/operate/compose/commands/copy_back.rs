@@ -1,6 +1,7 @@
 //! `down --copy-back`: the way back to Docker, and the only command that writes to its volumes.
 
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use sampan_volumes_backup::Volume;
 use serde_json::Value;
 
@@ -10,7 +11,7 @@ use super::docker_images::with_built_images;
 use super::docker_volumes::Fingerprint;
 use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
-use super::storage::{FINGERPRINT, lacks_data};
+use super::storage::lacks_data;
 use super::{Choices, DownOptions, Session, refuse, versions};
 use crate::model::{Project, StringMap};
 use crate::plan::Plan;
@@ -59,8 +60,13 @@ impl Session {
             if let Ok(fingerprint) =
                 tokio::task::spawn_blocking(move || Fingerprint::of(&path)).await?
             {
-                self.annotate(CLAIM, claim, FINGERPRINT, Some(&fingerprint.digest))
-                    .await?;
+                self.annotate(
+                    CLAIM,
+                    claim,
+                    keys::COMPOSE_DOCKER_FINGERPRINT,
+                    Some(&fingerprint.digest),
+                )
+                .await?;
             }
         }
         for claim in super::originals::unused_claims(&plan, &survey.claims) {

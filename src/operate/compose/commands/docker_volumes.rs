@@ -7,6 +7,7 @@ use std::path::Path;
 
 use ring::digest::{SHA256, digest};
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::api::{CLAIM, pod_spec};
@@ -15,9 +16,7 @@ use super::docker_images::{arriving_services, with_built_images};
 use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::record::resolved;
-use super::storage::{
-    FINGERPRINT, VolumeCopy, is_external, is_interrupted, lacks_data, walk, writable_paths,
-};
+use super::storage::{VolumeCopy, is_external, is_interrupted, lacks_data, walk, writable_paths};
 use super::{Session, UpOptions, changes, refuse};
 use crate::model::Project;
 use crate::plan::{Claim, ClaimSource, Plan};
@@ -107,8 +106,13 @@ impl Session {
                 return Ok(true);
             }
             for (claim, now) in changed {
-                self.annotate(CLAIM, claim, FINGERPRINT, Some(&now.digest))
-                    .await?;
+                self.annotate(
+                    CLAIM,
+                    claim,
+                    keys::COMPOSE_DOCKER_FINGERPRINT,
+                    Some(&now.digest),
+                )
+                .await?;
             }
         }
         self.warn(&format!(
@@ -241,7 +245,7 @@ impl Fingerprint {
 
     /// Whether the claim got or declined this state. A claim that started empty, or is from 0.4.0, has only its age.
     pub(super) fn is_known_to(&self, claim: &Value) -> bool {
-        match claim.annotation(FINGERPRINT) {
+        match claim.annotation(keys::COMPOSE_DOCKER_FINGERPRINT) {
             Some(recorded) => recorded == self.digest,
             None => claim.time("metadata.creationTimestamp") >= Some(self.modified),
         }
@@ -579,7 +583,7 @@ mod tests {
             let mut survey = Survey {
                 docker: state(json!([]), volumes),
                 claims: vec![
-                    json!({"metadata": {"name": "a", "annotations": {FINGERPRINT: copied}}}),
+                    json!({"metadata": {"name": "a", "annotations": {keys::COMPOSE_DOCKER_FINGERPRINT: copied}}}),
                     json!({"metadata": {"name": "b", "annotations": {"compose.sampan.io/awaits-copy": "true"}}}),
                 ],
                 ..Survey::default()
@@ -594,7 +598,7 @@ mod tests {
 
     #[test]
     fn a_change_in_dockers_volume_is_noticed_with_format_1_and_without_a_record() {
-        let recorded = json!({"metadata": {"annotations": {FINGERPRINT: "1:2134490e41be62c253b566a12b431408"}}});
+        let recorded = json!({"metadata": {"annotations": {keys::COMPOSE_DOCKER_FINGERPRINT: "1:2134490e41be62c253b566a12b431408"}}});
         let created = |time: &str| json!({"metadata": {"creationTimestamp": time}});
         with_files(&[("db/rows", "1")], |root| {
             let file = std::fs::File::open(root.join("db/rows")).unwrap();

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, Propagation};
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::Session;
@@ -14,10 +15,8 @@ use super::api::{
 };
 use super::changes::known_services;
 use super::error::{CommandError, Result};
-use super::storage::EXTERNAL;
 use crate::convert::names;
 use crate::model::Project;
-use crate::plan::{SOURCE_ANNOTATION, VOLUME_LABEL};
 
 /// How long a removal may take beyond the grace period.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -312,13 +311,16 @@ pub(super) fn next_to_stop<'a>(
 fn is_disposable(claim: &Value, project: Option<&Project>) -> bool {
     let is_declared = |project: &Project| {
         project.volumes.values().any(|volume| {
-            !volume.external && claim.annotation(SOURCE_ANNOTATION) == Some(&volume.name)
+            !volume.external && claim.annotation(keys::COMPOSE_SOURCE) == Some(&volume.name)
         })
     };
     is_ours(claim)
-        && match label(claim, VOLUME_LABEL) {
+        && match label(claim, keys::COMPOSE_VOLUME) {
             "anonymous" => true,
-            "named" => claim.annotation(EXTERNAL).is_none() && project.is_none_or(is_declared),
+            "named" => {
+                claim.annotation(keys::COMPOSE_EXTERNAL).is_none()
+                    && project.is_none_or(is_declared)
+            }
             _ => false,
         }
 }

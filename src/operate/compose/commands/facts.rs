@@ -9,6 +9,7 @@ use std::path::Path;
 
 use sampan_api::json::Json as _;
 use sampan_client::ListParams;
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::api::{CLAIM, has_pool_address, label};
@@ -21,7 +22,7 @@ use crate::diagnostic::Diagnostics;
 use crate::model::Project;
 use crate::plan::{
     ClusterFacts, Facts, FileContent, ImageFacts, MAX_CONTENT_BYTES, MAX_CONTENT_FILES,
-    MAX_COPIED_BYTES, Options, PathKind, Plan, SOURCE_ANNOTATION,
+    MAX_COPIED_BYTES, Options, PathKind, Plan,
 };
 
 const MAX_CONTENT_DEPTH: usize = 8;
@@ -159,7 +160,7 @@ impl Session {
         let labels = home.at("metadata.labels").as_object().into_iter().flatten();
         let source = |claim: &Value| {
             claim
-                .annotation(SOURCE_ANNOTATION)
+                .annotation(keys::COMPOSE_SOURCE)
                 .unwrap_or_default()
                 .to_owned()
         };
@@ -168,7 +169,7 @@ impl Session {
             has_address_pool: survey.has_address_pool,
             has_ingress: classes
                 .iter()
-                .any(|class| class.text("spec.controller") == "sampan.io/ingress"),
+                .any(|class| class.text("spec.controller") == keys::INGRESS),
             internal_networks: self.internal_networks(&survey.docker).await?,
             public_nodes: public
                 .map(|node| label(node, "kubernetes.io/hostname").to_owned())

@@ -267,6 +267,8 @@ fn is_outdated(pod: &Value, workload: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use sampan_types::keys;
+
     use super::*;
     use crate::commands::testing::{STACK, planned};
     use serde_json::json;
@@ -285,8 +287,7 @@ mod tests {
         } else {
             "False"
         };
-        let labels =
-            json!({crate::plan::SERVICE_LABEL: "db", "controller-revision-hash": revision});
+        let labels = json!({keys::COMPOSE_SERVICE: "db", "controller-revision-hash": revision});
         let pod = json!({
             "metadata": {"labels": labels, "ownerReferences": [{"controller": true, "uid": "1"}]},
             "spec": {"nodeName": "pi"},

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use sampan_api::json::Json as _;
 use sampan_client::ListParams;
 use sampan_cluster::info;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::api::{WORKLOAD_KINDS, Write, is_ours, workload_of};
 use super::docker::DockerState;
 use super::error::Result;
 use super::{Session, refuse};
-use crate::convert::networks::{self, INTERNAL_BY_ANNOTATION, LABEL_PREFIX};
+use crate::convert::networks;
 use crate::model::Project;
 use crate::plan::{PROJECT_LABEL, Plan};
 
@@ -69,7 +70,7 @@ impl Session {
         for closed in plan
             .policies
             .iter()
-            .filter(|policy| policy.annotation(INTERNAL_BY_ANNOTATION).is_some())
+            .filter(|policy| policy.annotation(keys::COMPOSE_INTERNAL_BY).is_some())
         {
             let policies = self.project_policies().await?;
             let is_same = |policy: &&Value| network_of(policy) == network_of(closed);
@@ -120,7 +121,7 @@ fn networks_in(labels: &Value) -> impl Iterator<Item = &String> {
         .as_object()
         .into_iter()
         .flat_map(|labels| labels.keys());
-    keys.filter(|key| key.starts_with(LABEL_PREFIX))
+    keys.filter(|key| key.starts_with(keys::COMPOSE_NETWORK_PREFIX))
 }
 
 fn network_of(policy: &Value) -> Option<&String> {
@@ -161,7 +162,7 @@ fn internal_networks(policies: &[Value], own: &str) -> InternalNetworks {
             continue;
         };
         let origin = policy
-            .annotation(INTERNAL_BY_ANNOTATION)
+            .annotation(keys::COMPOSE_INTERNAL_BY)
             .unwrap_or(policy.namespace());
         let has_opened = |other: &Value| {
             other.namespace() == origin && network_of(other) == Some(network) && is_open(other)

@@ -6,18 +6,16 @@ use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
 use sampan_client::ListParams;
+use sampan_types::keys;
 use sampan_volumes_backup::Volume;
 use serde_json::Value;
 
 use super::api::{CLAIM, label, pod_spec};
 use super::error::Result;
 use super::facts::Survey;
-use super::record::HOME_NODE;
 use super::storage::writable_paths;
 use super::{Session, UpOptions};
-use crate::plan::{
-    ClaimSource, Facts, PROJECT_LABEL, PathKind, Plan, SOURCE_ANNOTATION, VOLUME_LABEL,
-};
+use crate::plan::{ClaimSource, Facts, PROJECT_LABEL, PathKind, Plan};
 
 /// A directory of the home node that a project mounts.
 struct MountedDirectory {
@@ -40,7 +38,7 @@ impl Session {
         let mut neighbours = self.list_in("Namespace", None, &of_projects).await?;
         neighbours.retain(|other| {
             other.name() == self.namespace
-                || other.annotation(HOME_NODE) == survey.options.home_node.as_deref()
+                || other.annotation(keys::COMPOSE_HOME_NODE) == survey.options.home_node.as_deref()
         });
         let mut objects = self.list_in(CLAIM, None, &of_projects).await?;
         objects.extend(self.list_in("Pod", None, &of_projects).await?);
@@ -89,8 +87,8 @@ fn forks<'a>(plan: &'a Plan, objects: &[Value]) -> Vec<(&'a str, String)> {
         };
         let others = objects.iter().filter(|other| {
             other.namespace() != plan.namespace
-                && label(other, VOLUME_LABEL) == "named"
-                && other.annotation(SOURCE_ANNOTATION) == Some(docker_name)
+                && label(other, keys::COMPOSE_VOLUME) == "named"
+                && other.annotation(keys::COMPOSE_SOURCE) == Some(docker_name)
         });
         for other in others {
             let text = format!(
@@ -168,15 +166,15 @@ fn host_paths(object: &Value) -> Vec<&Path> {
 
 fn bind_source(claim: &Value) -> Option<&Path> {
     claim
-        .annotation(SOURCE_ANNOTATION)
-        .filter(|_| label(claim, VOLUME_LABEL) == "bind")
+        .annotation(keys::COMPOSE_SOURCE)
+        .filter(|_| label(claim, keys::COMPOSE_VOLUME) == "bind")
         .map(Path::new)
 }
 
 /// The project's claims that no service of the plan mounts.
 pub(super) fn unused_claims<'a>(plan: &Plan, claims: &'a [Value]) -> Vec<&'a Value> {
     let is_unused = |live: &&Value| {
-        !label(live, VOLUME_LABEL).is_empty()
+        !label(live, keys::COMPOSE_VOLUME).is_empty()
             && plan.claims.iter().all(|claim| claim.name != live.name())
     };
     claims.iter().filter(is_unused).collect()
@@ -206,7 +204,7 @@ pub(super) fn describe_unused(claim: &Value) -> String {
     format!(
         "no active service mounts claim {0}, which has the data of {1}; if it is obsolete, run `kubectl delete pvc {0} -n {2}`",
         claim.name(),
-        claim.annotation(SOURCE_ANNOTATION).unwrap_or("a volume"),
+        claim.annotation(keys::COMPOSE_SOURCE).unwrap_or("a volume"),
         claim.namespace()
     )
 }

@@ -3,24 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::Session;
 use super::api::label;
 use super::error::{CommandError, Result};
 use crate::model::Project;
-use crate::plan::{HostRoute, NAME_ANNOTATION, Options, PROJECT_LABEL};
+use crate::plan::{HostRoute, Options, PROJECT_LABEL};
 
-const FORMAT: &str = "compose.sampan.io/format";
 const CURRENT_FORMAT: &str = "1";
-const DIRECTORY: &str = "compose.sampan.io/directory";
-pub(super) const HOME_NODE: &str = "compose.sampan.io/home-node";
-/// The values of `--host`, one on each line.
-const HOSTS: &str = "compose.sampan.io/hosts";
-/// The values of `--leave-out`, one on each line.
-const LEFT_OUT: &str = "compose.sampan.io/left-out";
-/// Set apart from the others, once a volume is replicated: a cluster that cannot replicate must not be stuck with it.
-pub(super) const REPLICATED: &str = "compose.sampan.io/replicated";
 /// This Secret has no label of ours, so that `down` keeps it.
 const KEY_SECRET: &str = "sampan-compose.digest-key";
 
@@ -54,7 +46,7 @@ impl Session {
         directory: &Path,
         is_dry_run: bool,
     ) -> Result<()> {
-        match record.annotation(DIRECTORY) {
+        match record.annotation(keys::COMPOSE_DIRECTORY) {
             Some(recorded) if resolved(Path::new(recorded)) != resolved(directory) => {
                 let text = format!(
                     "Project {} was started from {recorded}, not from {}. Another project needs another name (-p).",
@@ -89,13 +81,13 @@ fn check_owner(namespace: &Value, project: &str) -> Result<()> {
     let name = namespace.name();
     if label(namespace, PROJECT_LABEL) != name
         || namespace
-            .annotation(NAME_ANNOTATION)
+            .annotation(keys::COMPOSE_NAME)
             .is_some_and(|owner| owner != project)
     {
         return Err(CommandError::ForeignNamespace(name.to_owned()));
     }
     if namespace
-        .annotation(FORMAT)
+        .annotation(keys::COMPOSE_FORMAT)
         .is_some_and(|format| format != CURRENT_FORMAT)
     {
         return Err(CommandError::NewerFormat);
@@ -117,8 +109,10 @@ pub(super) fn options(record: &Value, choices: &Choices, project: &Project) -> R
     };
 
     let mut hosts = Vec::new();
-    for line in lines(HOSTS) {
-        let route: HostRoute = line.parse().map_err(|_| CommandError::Annotation(HOSTS))?;
+    for line in lines(keys::COMPOSE_HOSTS) {
+        let route: HostRoute = line
+            .parse()
+            .map_err(|_| CommandError::Annotation(keys::COMPOSE_HOSTS))?;
         if project.services.contains_key(&route.service) && !is_replaced(&route) {
             hosts.push(route);
         }
@@ -147,14 +141,15 @@ pub(super) fn options(record: &Value, choices: &Choices, project: &Project) -> R
         home_node: choices
             .node
             .as_deref()
-            .or(record.annotation(HOME_NODE))
+            .or(record.annotation(keys::COMPOSE_HOME_NODE))
             .map(str::to_owned),
         hosts,
-        replicated: choices.replicated || record.annotation(REPLICATED) == Some("true"),
+        replicated: choices.replicated
+            || record.annotation(keys::COMPOSE_REPLICATED) == Some("true"),
         left_out: choices
             .left_out
             .clone()
-            .unwrap_or_else(|| lines(LEFT_OUT).map(PathBuf::from).collect()),
+            .unwrap_or_else(|| lines(keys::COMPOSE_LEFT_OUT).map(PathBuf::from).collect()),
         ..Options::default()
     })
 }
@@ -170,7 +165,10 @@ pub(super) fn remember(
         line.parse()
             .is_ok_and(|route: HostRoute| project.disabled.contains(&route.service))
     };
-    let recorded = record.annotation(HOSTS).unwrap_or_default().lines();
+    let recorded = record
+        .annotation(keys::COMPOSE_HOSTS)
+        .unwrap_or_default()
+        .lines();
     let mut hosts = Vec::from_iter(recorded.filter(is_disabled).map(str::to_owned));
     hosts.extend(options.hosts.iter().map(HostRoute::to_string));
     hosts.sort();
@@ -182,11 +180,17 @@ pub(super) fn remember(
             .map(|path| path.display().to_string()),
     );
     for (key, value) in [
-        (FORMAT, CURRENT_FORMAT.to_owned()),
-        (DIRECTORY, project.directory.display().to_string()),
-        (HOME_NODE, options.home_node.clone().unwrap_or_default()),
-        (HOSTS, hosts.join("\n")),
-        (LEFT_OUT, left_out.join("\n")),
+        (keys::COMPOSE_FORMAT, CURRENT_FORMAT.to_owned()),
+        (
+            keys::COMPOSE_DIRECTORY,
+            project.directory.display().to_string(),
+        ),
+        (
+            keys::COMPOSE_HOME_NODE,
+            options.home_node.clone().unwrap_or_default(),
+        ),
+        (keys::COMPOSE_HOSTS, hosts.join("\n")),
+        (keys::COMPOSE_LEFT_OUT, left_out.join("\n")),
     ] {
         if !value.is_empty() {
             namespace["metadata"]["annotations"][key] = value.into();
@@ -220,7 +224,13 @@ mod tests {
         assert_eq!(options.left_out, ["/mnt/a, b", "/mnt/c"].map(PathBuf::from));
 
         remember(&mut plan.namespace_object, &format_1(), &options, &project);
-        for key in [FORMAT, DIRECTORY, HOME_NODE, HOSTS, LEFT_OUT] {
+        for key in [
+            keys::COMPOSE_FORMAT,
+            keys::COMPOSE_DIRECTORY,
+            keys::COMPOSE_HOME_NODE,
+            keys::COMPOSE_HOSTS,
+            keys::COMPOSE_LEFT_OUT,
+        ] {
             assert_eq!(
                 plan.namespace_object.annotation(key).unwrap(),
                 format_1().annotation(key).unwrap()
@@ -267,7 +277,7 @@ mod tests {
         assert!(check_owner(&namespace, "app").is_ok());
         assert!(check_owner(&namespace, "app_").is_err());
         assert!(check_owner(&json!({"metadata": {"name": "app"}}), "app").is_err());
-        namespace["metadata"]["annotations"][FORMAT] = "2".into();
+        namespace["metadata"]["annotations"][keys::COMPOSE_FORMAT] = "2".into();
         assert!(check_owner(&namespace, "app").is_err());
     }
 }

@@ -9,6 +9,7 @@ use sampan_client::ObjectKey;
 use sampan_cluster::ha::members::{MemberList, PATH as MEMBERS_PATH};
 use sampan_replication::protocol::arbiter::has_quorum_without;
 use sampan_replication::resource::MAX_BYTES;
+use sampan_types::keys;
 use sampan_volumes_backup::Volume;
 use sampan_volumes_replicated as replicated;
 use serde_json::Value;
@@ -17,7 +18,6 @@ use super::api::{is_schedulable, is_server};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::images::pulling_node;
-use super::record::REPLICATED;
 use super::storage::{VolumeCopy, walk};
 use super::{Session, refuse};
 use crate::plan::{Claim, ClaimSource, Plan};
@@ -104,12 +104,23 @@ impl Session {
                 };
                 self.note(&format!("volume {name}: replicated; the original stays in {original}, and is no longer used"));
             }
-            self.annotate("Namespace", &self.namespace, REPLICATED, Some("true"))
-                .await?;
+            self.annotate(
+                "Namespace",
+                &self.namespace,
+                keys::COMPOSE_REPLICATED,
+                Some("true"),
+            )
+            .await?;
         }
-        if survey.options.replicated && survey.record.annotation(REPLICATED).is_none() {
-            self.annotate("Namespace", &self.namespace, REPLICATED, Some("true"))
-                .await?;
+        if survey.options.replicated && survey.record.annotation(keys::COMPOSE_REPLICATED).is_none()
+        {
+            self.annotate(
+                "Namespace",
+                &self.namespace,
+                keys::COMPOSE_REPLICATED,
+                Some("true"),
+            )
+            .await?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::digest::{SHA256, digest};
 use sampan_api::json::Json as _;
 use sampan_client::ListParams;
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::api::{counterpart, title, workload_of};
@@ -14,8 +15,6 @@ use super::{Choices, Session, UpOptions};
 use crate::diagnostic::Diagnostic;
 use crate::plan::Plan;
 
-/// The annotation of the Namespace with the [`identity`] of a confirmed route on each line.
-const CONFIRMED: &str = "compose.sampan.io/confirmed-routes";
 /// The kinds that claim host names.
 const ROUTE_KINDS: [&str; 4] = ["Ingress", "IngressRoute", "IngressRouteTCP", "HTTPRoute"];
 
@@ -53,7 +52,8 @@ impl Session {
         }
         if !confirmed.is_empty() {
             let lines = Vec::from_iter(confirmed).join("\n");
-            plan.namespace_object["metadata"]["annotations"][CONFIRMED] = lines.into();
+            plan.namespace_object["metadata"]["annotations"][keys::COMPOSE_CONFIRMED_ROUTES] =
+                lines.into();
         }
     }
 
@@ -96,7 +96,10 @@ pub(super) fn for_printing(mut plan: Plan, record: &Value, choices: &Choices) ->
 }
 
 fn recorded(record: &Value) -> BTreeSet<String> {
-    let lines = record.annotation(CONFIRMED).unwrap_or_default().lines();
+    let lines = record
+        .annotation(keys::COMPOSE_CONFIRMED_ROUTES)
+        .unwrap_or_default()
+        .lines();
     lines.map(str::to_owned).collect()
 }
 

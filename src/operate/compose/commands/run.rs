@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, ListParams};
+use sampan_types::keys::COMPOSE_ONE_OFF;
 use sampan_volumes_backup::update::ContainerImage;
 use sampan_volumes_backup::update::workload::Images;
 use serde_json::{Value, json};
@@ -19,8 +20,6 @@ use crate::convert::names;
 use crate::model::{Healthcheck, Project};
 use crate::plan::{ClaimSource, Plan, Workload};
 
-/// The label of the Pod and Secrets of a `run`. Its value is the name of the copied service.
-const ONE_OFF_LABEL: &str = "compose.sampan.io/one-off";
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The arguments of `run`.
@@ -65,7 +64,7 @@ impl Session {
             .filter(|object| object["kind"] == "Secret")
         {
             let mut secret = object.clone();
-            secret["metadata"]["labels"] = json!({ONE_OFF_LABEL: name});
+            secret["metadata"]["labels"] = json!({COMPOSE_ONE_OFF: name});
             self.write(Write::Create, &secret).await?;
         }
 
@@ -160,8 +159,8 @@ impl Session {
 
     /// The Pods and Secrets of one `run`, or of all.
     pub(super) async fn one_off_objects(&self, name: Option<&str>) -> Result<Vec<Value>> {
-        let selector = name.map_or(ONE_OFF_LABEL.to_owned(), |name| {
-            format!("{ONE_OFF_LABEL}={name}")
+        let selector = name.map_or(COMPOSE_ONE_OFF.to_owned(), |name| {
+            format!("{COMPOSE_ONE_OFF}={name}")
         });
         let params = ListParams::labels(selector);
         let mut objects = self.list_in("Pod", Some(&self.namespace), &params).await?;
@@ -311,7 +310,7 @@ pub(super) fn pod(workload: &Workload, name: &str) -> Value {
     let metadata = workload.object.at("spec.template.metadata");
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod_spec(&workload.object)});
     pod["metadata"]["name"] = name.into();
-    pod["metadata"]["labels"][ONE_OFF_LABEL] = json!(workload.name);
+    pod["metadata"]["labels"][COMPOSE_ONE_OFF] = json!(workload.name);
     let container = &mut pod["spec"]["containers"][0];
     container["stdin"] = true.into();
     container["stdinOnce"] = true.into();

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_types::keys;
 use sampan_volumes::local_storage::SELECTED_NODE;
 use sampan_volumes_backup::Volume;
 use serde_json::{Value, json};
@@ -20,12 +21,6 @@ use super::images::pulling_node;
 use super::{Session, refuse};
 use crate::plan::{Claim, ClaimSource, Plan};
 
-/// On a claim from its creation until Docker's data is in it, so that an interruption cannot leave it empty.
-const AWAITS_COPY: &str = "compose.sampan.io/awaits-copy";
-/// On a claim: the [`Fingerprint`] of Docker's volume when it was copied, or when the user declined a new copy.
-pub(super) const FINGERPRINT: &str = "compose.sampan.io/docker-fingerprint";
-/// On the claim of an external volume, which `down -v` keeps even without the file.
-pub(super) const EXTERNAL: &str = "compose.sampan.io/external";
 const BIND_TIMEOUT: Duration = Duration::from_secs(90);
 /// Paths that hold no app's data, and that containers share by design.
 const SYSTEM_PATHS: [&str; 9] = [
@@ -63,8 +58,13 @@ impl Session {
             if survey.claim(&claim.name).is_none() {
                 self.create_claim(claim, has_copy).await?;
             } else if has_copy || lacks_data(survey, claim) {
-                self.annotate(CLAIM, &claim.name, AWAITS_COPY, has_copy.then_some("true"))
-                    .await?;
+                self.annotate(
+                    CLAIM,
+                    &claim.name,
+                    keys::COMPOSE_AWAITS_COPY,
+                    has_copy.then_some("true"),
+                )
+                .await?;
             }
         }
         self.remove(users, None).await?;
@@ -103,9 +103,15 @@ impl Session {
             ));
         }
 
-        self.annotate(CLAIM, name, FINGERPRINT, Some(&fingerprint.digest))
-            .await?;
-        self.annotate(CLAIM, name, AWAITS_COPY, None).await
+        self.annotate(
+            CLAIM,
+            name,
+            keys::COMPOSE_DOCKER_FINGERPRINT,
+            Some(&fingerprint.digest),
+        )
+        .await?;
+        self.annotate(CLAIM, name, keys::COMPOSE_AWAITS_COPY, None)
+            .await
     }
 
     async fn create_claim(&self, claim: &Claim, awaits_copy: bool) -> Result<()> {
@@ -122,7 +128,10 @@ impl Session {
         }
 
         let mut object = claim.object.clone();
-        for (key, is_set) in [(AWAITS_COPY, awaits_copy), (EXTERNAL, is_external(claim))] {
+        for (key, is_set) in [
+            (keys::COMPOSE_AWAITS_COPY, awaits_copy),
+            (keys::COMPOSE_EXTERNAL, is_external(claim)),
+        ] {
             if is_set {
                 object["metadata"]["annotations"][key] = "true".into();
             }
@@ -163,7 +172,7 @@ pub(super) fn is_external(claim: &Claim) -> bool {
 pub(super) fn lacks_data(survey: &Survey, claim: &Claim) -> bool {
     survey
         .claim(&claim.name)
-        .is_none_or(|live| live.annotation(AWAITS_COPY).is_some())
+        .is_none_or(|live| live.annotation(keys::COMPOSE_AWAITS_COPY).is_some())
 }
 
 /// Whether an earlier run began to fill one of the plan's claims, and did not finish.

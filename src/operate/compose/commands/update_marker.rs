@@ -3,6 +3,7 @@
 //! No command can tell whether an `up` still runs. So both compare and swap one annotation before they act, and only one succeeds.
 
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::update::workload::Images;
 use serde_json::json;
@@ -12,12 +13,10 @@ use super::api::Write;
 use super::error::{CommandError, Result};
 use super::updates::{image_lines, present_images};
 
-/// On the Namespace, from before the snapshot until `up` applies the first new image.
-const PENDING_UPDATE: &str = "compose.sampan.io/pending-update";
 /// The marker's last line once a command has begun to withdraw the update.
 const WITHDRAWN: &str = "withdrawn";
 
-/// The value of [`PENDING_UPDATE`]: the update's ID, and then a line for each image from before it.
+/// The value of [`keys::COMPOSE_PENDING_UPDATE`]: the update's ID, and then a line for each image from before it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct UpdateMarker(String);
 
@@ -48,7 +47,7 @@ impl Session {
         self.annotate(
             "Namespace",
             &self.namespace,
-            PENDING_UPDATE,
+            keys::COMPOSE_PENDING_UPDATE,
             Some(&marker.0),
         )
         .await
@@ -74,7 +73,7 @@ impl Session {
     /// Has the nodes forget an update that never began. Its snapshot lacks what the old version has written since.
     pub(super) async fn withdraw_interrupted_update(&self) -> Result<()> {
         let record = self.record().await?;
-        let Some(text) = record.annotation(PENDING_UPDATE) else {
+        let Some(text) = record.annotation(keys::COMPOSE_PENDING_UPDATE) else {
             return Ok(());
         };
         let marker = UpdateMarker(text.to_owned());
@@ -116,13 +115,15 @@ impl Session {
     ) -> Result<bool> {
         loop {
             let record = self.record().await?;
-            if record.annotation(PENDING_UPDATE) != expected.map(|marker| marker.0.as_str()) {
+            if record.annotation(keys::COMPOSE_PENDING_UPDATE)
+                != expected.map(|marker| marker.0.as_str())
+            {
                 return Ok(false);
             }
             let metadata = json!({
                 "name": self.namespace,
                 "resourceVersion": record.text("metadata.resourceVersion"),
-                "annotations": {PENDING_UPDATE: new.map(|marker| &marker.0)},
+                "annotations": {keys::COMPOSE_PENDING_UPDATE: new.map(|marker| &marker.0)},
             });
             let patch = json!({"kind": "Namespace", "metadata": metadata});
             match self.write(Write::Merge, &patch).await {

@@ -2,6 +2,7 @@
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_types::keys;
 use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::operator::{Protection, UndoRequest};
 use sampan_volumes_backup::update::ContainerImage;
@@ -17,12 +18,7 @@ use super::lifecycle::is_stopped;
 use super::update_marker::UpdateMarker;
 use super::{Session, StartOptions, UpOptions, run};
 use crate::model::Project;
-use crate::plan::{IMAGES_ANNOTATION, Plan, Workload};
-
-/// On the Namespace, `KIND/NAME/CONTAINER=IMAGE` on each line: what the workloads ran that `down` has removed.
-const LAST_IMAGES: &str = "compose.sampan.io/last-images";
-/// On the Namespace, `EARLIER UNDONE [ID]` on each line: the images that `undo` has brought back, and those that they replace.
-const UNDONE: &str = "compose.sampan.io/undone";
+use crate::plan::{Plan, Workload};
 
 /// An update whose snapshot is yet to be taken.
 pub(super) struct PendingUpdate {
@@ -43,7 +39,10 @@ impl PendingUpdate {
 
 /// The images that last ran on the project's data.
 pub(super) fn present_images(record: &Value, live: &[Value]) -> Images {
-    let lines = record.annotation(LAST_IMAGES).unwrap_or_default().lines();
+    let lines = record
+        .annotation(keys::COMPOSE_LAST_IMAGES)
+        .unwrap_or_default()
+        .lines();
     let recorded = lines.filter_map(|line| line.split_once('='));
     let mut images = Images::from_iter(
         recorded.map(|(key, name)| (key.to_owned(), ContainerImage::named(name))),
@@ -97,7 +96,7 @@ fn has_one_pod(workload: &Value) -> bool {
 fn image_ids(workload: &Value) -> &str {
     workload
         .at("spec.template")
-        .annotation(IMAGES_ANNOTATION)
+        .annotation(keys::COMPOSE_IMAGE_IDS)
         .unwrap_or_default()
 }
 
@@ -119,7 +118,7 @@ fn keep_undone(object: &mut Value, undone: &str, present: &Images) -> bool {
     })
 }
 
-/// The lines of [`UNDONE`] that pass from the `present` image to the `earlier` one that replaces it.
+/// The lines of [`keys::COMPOSE_UNDONE`] that pass from the `present` image to the `earlier` one that replaces it.
 fn inherit_undone(undone: &str, present: &str, earlier: &str) -> Vec<String> {
     let lines = undone.lines().filter_map(|line| line.split_once(' '));
     lines
@@ -131,7 +130,7 @@ fn inherit_undone(undone: &str, present: &str, earlier: &str) -> Vec<String> {
 impl Session {
     /// Takes the updates out of the plan that were undone.
     pub(super) fn skip_undone(&self, plan: &mut Plan, record: &Value, live: &[Value]) {
-        let undone = record.annotation(UNDONE).unwrap_or_default();
+        let undone = record.annotation(keys::COMPOSE_UNDONE).unwrap_or_default();
         let present = present_images(record, live);
         for planned in plan.workloads.iter_mut().chain(&mut plan.one_off) {
             if keep_undone(&mut planned.object, undone, &present) {
@@ -287,8 +286,13 @@ impl Session {
     /// Records the images for the time that their workloads do not exist.
     pub(super) async fn remember_images(&self, images: &Images) -> Result<()> {
         let lines = image_lines(images);
-        self.annotate("Namespace", &self.namespace, LAST_IMAGES, Some(&lines))
-            .await
+        self.annotate(
+            "Namespace",
+            &self.namespace,
+            keys::COMPOSE_LAST_IMAGES,
+            Some(&lines),
+        )
+        .await
     }
 
     /// `sampan compose undo`. Returns the lines of the summary.
@@ -353,7 +357,7 @@ impl Session {
     /// Comes first, since a line counts only while its earlier image runs. Returns the project's images after the undo.
     async fn record_undo(&self, record: &Value, live: &[Value], plan: &UndoPlan) -> Result<Images> {
         let mut images = present_images(record, live);
-        let undone = record.annotation(UNDONE).unwrap_or_default();
+        let undone = record.annotation(keys::COMPOSE_UNDONE).unwrap_or_default();
         let in_force = undone.lines().filter(|line| {
             images
                 .values()
@@ -376,8 +380,13 @@ impl Session {
             }
         }
         let text = Vec::from_iter(lines).join("\n");
-        self.annotate("Namespace", &self.namespace, UNDONE, Some(&text))
-            .await?;
+        self.annotate(
+            "Namespace",
+            &self.namespace,
+            keys::COMPOSE_UNDONE,
+            Some(&text),
+        )
+        .await?;
         Ok(images)
     }
 }
@@ -408,8 +417,8 @@ mod tests {
             ("sha256:a", "built", "sha256:b", "sha256:a"),
             ("sha256:a", "built", "sha256:c", "built"),
         ] {
-            let record = json!({"metadata": {"annotations": {LAST_IMAGES: format!("Job/web/web={present}\n")}}});
-            let template = json!({"metadata": {"annotations": {IMAGES_ANNOTATION: id}}, "spec": {"containers": [{"name": "web", "image": planned}]}});
+            let record = json!({"metadata": {"annotations": {keys::COMPOSE_LAST_IMAGES: format!("Job/web/web={present}\n")}}});
+            let template = json!({"metadata": {"annotations": {keys::COMPOSE_IMAGE_IDS: id}}, "spec": {"containers": [{"name": "web", "image": planned}]}});
             let mut job =
                 json!({"kind": "Job", "metadata": {"name": "web"}, "spec": {"template": template}});
             keep_undone(&mut job, undone, &present_images(&record, &[]));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use sampan_api::json::Json as _;
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::Session;
@@ -12,7 +13,7 @@ use crate::plan::ImageFacts;
 
 /// The annotation of the Namespace with `IMAGE=DIGEST` on each line. `IMAGE@ID=DIGEST` says that Docker's version was
 /// chosen over the import with that ID.
-const IMAGES: &str = sampan_failover::retention::PROJECT_IMAGES;
+const IMAGES: &str = keys::COMPOSE_IMAGES;
 
 impl Session {
     /// Writes nothing if the record has these versions.

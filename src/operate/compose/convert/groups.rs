@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::context::{Context, NamedService};
 use crate::model::Condition;
-use crate::plan::{Dependency, SERVICE_LABEL};
+use crate::plan::Dependency;
 
 /// A service and those that share its network namespace.
 pub(super) struct Group<'a> {
@@ -37,13 +38,13 @@ impl Group<'_> {
 
     /// Returns the labels that select its Pods.
     pub fn selector(&self) -> Value {
-        json!({SERVICE_LABEL: self.name})
+        json!({keys::COMPOSE_SERVICE: self.name})
     }
 
     /// Returns the head of an object that serves only this group.
     pub fn object(&self, kind: &str, name: &str) -> Value {
         let mut object = self.owner.context.object(kind, name);
-        object["metadata"]["labels"][SERVICE_LABEL] = json!(self.name);
+        object["metadata"]["labels"][keys::COMPOSE_SERVICE] = json!(self.name);
         object
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use sampan_types::keys;
 use serde_json::json;
 
 use super::context::{Context, NamedService};
@@ -95,7 +96,7 @@ fn add_ingress(draft: &mut Draft, host: &HostRoute, port: u16) {
     let annotations = &mut ingress["metadata"]["annotations"];
     annotations["ingress.sampan.io/ssl-redirect"] = json!("true");
     if TLS_PORTS.contains(&port) {
-        annotations["ingress.sampan.io/backend-protocol"] = json!("HTTPS");
+        annotations[keys::INGRESS_BACKEND_PROTOCOL] = json!("HTTPS");
     }
     ingress["spec"] = json!({
         "ingressClassName": "sampan",

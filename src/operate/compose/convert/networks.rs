@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sampan_types::keys::{self, COMPOSE_NETWORK_PREFIX};
 use serde_json::{Value, json};
 
 use super::context::{Context, NamedService, compact};
@@ -14,9 +15,6 @@ use super::workload::Draft;
 use crate::model::Network;
 use crate::plan::PROJECT_LABEL;
 
-pub(crate) const LABEL_PREFIX: &str = "network.compose.sampan.io/";
-/// On the policy of an internal network: the namespace of the project that declared it so, or `Docker`.
-pub(crate) const INTERNAL_BY_ANNOTATION: &str = "compose.sampan.io/internal-by";
 const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
 
 /// The bridge's options that restrict access, each with the values that do not.
@@ -39,7 +37,7 @@ pub(super) struct Membership {
 
 /// Returns the label of the Pods on a network.
 pub(crate) fn label(docker_name: &str) -> String {
-    format!("{LABEL_PREFIX}{}", names::label(docker_name))
+    format!("{COMPOSE_NETWORK_PREFIX}{}", names::label(docker_name))
 }
 
 /// Returns the networks that a service lists, with their keys.
@@ -122,7 +120,7 @@ pub(super) fn policies(context: &Context, drafts: &[Draft]) -> Vec<Value> {
         }]);
         let mut object = context.object("NetworkPolicy", &name);
         let egress = if let Some(origin) = network.internal_by {
-            object["metadata"]["annotations"][INTERNAL_BY_ANNOTATION] = json!(origin);
+            object["metadata"]["annotations"][keys::COMPOSE_INTERNAL_BY] = json!(origin);
             let dns_ports = port_list([("TCP", 53), ("UDP", 53)].into());
             vec![
                 json!({"to": peers}),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::context::NamedService;
@@ -10,10 +11,6 @@ use super::groups::Group;
 use super::workload::Draft;
 use super::{names, networks};
 
-/// The annotations from which a node learns a Pod's networks, and the Service that has its names.
-const NETWORKS_ANNOTATION: &str = "docker.sampan.io/networks";
-const SERVICE_ANNOTATION: &str = "docker.sampan.io/service";
-const ALL_PORTS_ANNOTATION: &str = "docker.sampan.io/all-ports";
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const MAX_ALIASES: usize = 64;
 const MAX_HOSTNAME_LENGTH: usize = 64;
@@ -35,14 +32,14 @@ pub(super) fn join_networks(draft: &mut Draft) -> Option<Value> {
                 }
             }
         }
-        draft.annotate(NETWORKS_ANNOTATION, id);
+        draft.annotate(keys::DOCKER_NETWORKS, id);
     }
 
     let name = format!("{}--address", draft.group.name);
     let mut service = draft.group.object("Service", &name);
     service["metadata"]["annotations"] = json!({
-        sampan_dns::docker::NAMES_ANNOTATION: Vec::from_iter(entries).join(","),
-        ALL_PORTS_ANNOTATION: "true",
+        keys::DOCKER_NAMES: Vec::from_iter(entries).join(","),
+        keys::DOCKER_ALL_PORTS: "true",
     });
     service["spec"] = json!({
         // A ClusterIP needs a port. With UDP, the proxy ends the flows to a Pod that is gone.
@@ -50,7 +47,7 @@ pub(super) fn join_networks(draft: &mut Draft) -> Option<Value> {
         "publishNotReadyAddresses": true,
         "selector": draft.group.selector(),
     });
-    draft.annotate(SERVICE_ANNOTATION, name);
+    draft.annotate(keys::DOCKER_SERVICE, name);
     Some(service)
 }
 
@@ -74,7 +71,7 @@ pub(super) fn headless_service(group: &Group) -> Value {
         );
     }
     // Even an empty list makes DNS leave out a replaced Pod, which stays on a dead node.
-    service["metadata"]["annotations"][sampan_dns::ALIASES_ANNOTATION] = json!(aliases.join(","));
+    service["metadata"]["annotations"][keys::DNS_ALIASES] = json!(aliases.join(","));
     service
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use sampan_kubelet::docker;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::context::NamedService;
@@ -49,7 +50,7 @@ pub(super) fn of_container(service: NamedService, draft: &mut Draft) -> Value {
         draft.annotate(annotation, format!("{}={name}", service.label()));
     };
     for group in &service.group_add {
-        annotate("group_add", docker::GROUP_ADD, group);
+        annotate("group_add", keys::DOCKER_GROUP_ADD, group);
     }
 
     // Unset variables in `${UID}:${GID}` leave a part empty, which Docker reads as root or the user's own group.
@@ -63,7 +64,7 @@ pub(super) fn of_container(service: NamedService, draft: &mut Draft) -> Value {
         } else {
             annotate(
                 "user",
-                docker::USER,
+                keys::DOCKER_USER,
                 format!("{name}:{group}").trim_end_matches(':'),
             );
         }
@@ -132,7 +133,7 @@ pub(super) fn apply_to_pod(draft: &mut Draft, spec: &mut Value) {
 
     let sysctls = sysctls(group, has_host_ipc);
     if !sysctls.is_empty() {
-        draft.annotate(docker::SYSCTLS, "true".to_owned());
+        draft.annotate(keys::DOCKER_SYSCTLS, "true".to_owned());
     }
     spec["securityContext"] =
         json!({"seccompProfile": {"type": "RuntimeDefault"}, "sysctls": sysctls});

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use sampan_kubelet::{docker, host_devices};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::binds::{self, Backing, Bind, BindLayout};
@@ -11,9 +11,7 @@ use super::context::{Context, compact, quantity};
 use super::mounts::{self, ContainerMount, Source};
 use super::workload::Draft;
 use super::{names, placement, secrets};
-use crate::plan::{
-    Claim, ClaimSource, FileContent, LeftOut, PathKind, SOURCE_ANNOTATION, VOLUME_LABEL,
-};
+use crate::plan::{Claim, ClaimSource, FileContent, LeftOut, PathKind};
 
 /// The size of every claim, which neither a directory nor `local-path` enforces.
 const NOMINAL_SIZE: &str = "1Gi";
@@ -60,7 +58,7 @@ impl<'a> Storage<'a> {
                     && (volume["persistentVolumeClaim"].is_object()
                         || volume["emptyDir"].is_object())
                 {
-                    draft.annotate(docker::FILL_VOLUMES, name.clone());
+                    draft.annotate(keys::DOCKER_FILL_VOLUMES, name.clone());
                 }
                 draft
                     .mounts
@@ -208,10 +206,10 @@ impl<'a> Storage<'a> {
         let creates_path = matches!(&mount.source, Source::Bind(bind) if bind.creates_path);
         let claim = new_claim(self.context, source, creates_path);
         let name = claim.name.clone();
-        let origin = claim.object["metadata"]["annotations"][SOURCE_ANNOTATION].clone();
+        let origin = claim.object["metadata"]["annotations"][keys::COMPOSE_SOURCE].clone();
         let planned = self.claims.entry(name.clone()).or_insert(claim);
         let mut existing = self.context.existing_claims();
-        if planned.object["metadata"]["annotations"][SOURCE_ANNOTATION] != origin
+        if planned.object["metadata"]["annotations"][keys::COMPOSE_SOURCE] != origin
             || existing
                 .any(|(other, source)| *other == name && !source.is_empty() && origin != *source)
         {
@@ -251,8 +249,8 @@ fn new_claim(context: &Context, source: ClaimSource, creates_path: bool) -> Clai
         ),
     };
     let mut object = context.object("PersistentVolumeClaim", &name);
-    object["metadata"]["labels"][VOLUME_LABEL] = json!(kind);
-    object["metadata"]["annotations"][SOURCE_ANNOTATION] = json!(origin);
+    object["metadata"]["labels"][keys::COMPOSE_VOLUME] = json!(kind);
+    object["metadata"]["annotations"][keys::COMPOSE_SOURCE] = json!(origin);
     object["spec"] = json!({
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": NOMINAL_SIZE}},
@@ -287,8 +285,8 @@ fn static_volume(context: &Context, claim: &str, path: &Path, creates_path: bool
         &format!("{}--{claim}", context.namespace),
     );
     volume["metadata"]["annotations"] = json!({
-        "sampan.io/backup": "true",
-        "sampan.io/backup-exclude": (!excluded.is_empty()).then(|| excluded.join("\n")),
+        keys::BACKUP: "true",
+        keys::BACKUP_EXCLUDE: (!excluded.is_empty()).then(|| excluded.join("\n")),
     });
     volume["spec"] = json!({
         "accessModes": ["ReadWriteOnce"],
@@ -345,7 +343,7 @@ fn device(draft: &mut Draft, mount: &ContainerMount, path: &Path) -> Volume {
             .iter()
             .any(|prefix| path.starts_with(prefix));
     if !has_disks {
-        draft.annotate(host_devices::ANNOTATION, name.clone());
+        draft.annotate(keys::DEVICES, name.clone());
     } else if !mount.service().privileged {
         mount.refuse("a block device needs `privileged`");
     }

@@ -6,18 +6,15 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::hmac;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::context::compact;
 use super::groups::{Group, Restart};
 use super::{container, health, networks, placement, ports, resolver, security};
 use crate::model::Condition;
-use crate::plan::{
-    Container, IMAGES_ANNOTATION, PROJECT_LABEL, PublishedPort, Workload, WorkloadKind,
-};
+use crate::plan::{Container, PROJECT_LABEL, PublishedPort, Workload, WorkloadKind};
 
-/// On a Pod template, so that a change of its Secrets replaces the Pod.
-const DIGEST_ANNOTATION: &str = "compose.sampan.io/secrets-digest";
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A workload in the making, to which each step of the conversion adds its part.
@@ -158,7 +155,7 @@ impl<'a> Draft<'a> {
     fn annotate_versions(&mut self) {
         for member in self.group.members.clone() {
             if let Some(image) = member.image_facts().filter(|image| !image.id.is_empty()) {
-                self.annotate(IMAGES_ANNOTATION, image.id.clone());
+                self.annotate(keys::COMPOSE_IMAGE_IDS, image.id.clone());
             }
         }
 
@@ -170,7 +167,10 @@ impl<'a> Draft<'a> {
         let key = self.group.owner.context.options.digest_key.as_ref();
         if let Some(key) = key.filter(|_| !data.is_empty()) {
             let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), data.as_bytes());
-            self.annotate(DIGEST_ANNOTATION, BASE64_URL_SAFE_NO_PAD.encode(digest));
+            self.annotate(
+                keys::COMPOSE_SECRETS_DIGEST,
+                BASE64_URL_SAFE_NO_PAD.encode(digest),
+            );
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use AppState::{Degraded, Down, Starting, Stopped, Up};
 use sampan_api::json::Json as _;
 use sampan_diagnose::Layer;
+use sampan_types::crd::CustomResource as _;
 use serde_json::{Value, json};
 
 use super::recorder::WriteBudget;
@@ -259,5 +260,8 @@ fn stored_objects_of_v1_keep_their_fields() {
         "incidents": [{"key": "k", "critical": true, "cause": "c", "affects": [web], "from": 6, "to": 7, "endedUnseen": true}],
     });
     assert_eq!(json!(History::deserialize(&status).unwrap()), status);
-    assert_described(&json!({"status": status}), &resource::schema());
+    assert_described(
+        &json!({"status": status}),
+        &resource::UptimeHistory::schema(),
+    );
 }

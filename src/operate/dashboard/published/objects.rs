@@ -11,6 +11,7 @@ use sampan_client::{Client, DeleteOptions, Patch, Resource, unless_gone};
 use sampan_ingress::reservation;
 use sampan_pki::authority::AUTHORITY_LIFETIME;
 use sampan_pki::{Authority, LeafSpec};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::state::{self, Publication};
@@ -135,9 +136,9 @@ fn ingress(host: &str, allow: &[IpNet]) -> Value {
     let allow = Vec::from_iter(allow.iter().map(IpNet::to_string)).join(",");
     let annotations = json!({
         "ingress.sampan.io/allowlist-source-range": allow,
-        "ingress.sampan.io/backend-protocol": "HTTPS",
+        keys::INGRESS_BACKEND_PROTOCOL: "HTTPS",
         "kubernetes.io/ingress.allow-http": "false",
-        reservation::SHARED_WITH: "",
+        keys::HOST_SHARED_WITH: "",
     });
     let backend = json!({"service": {"name": NAME, "port": {"number": 443}}});
     let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);

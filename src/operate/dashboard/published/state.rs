@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use ring::digest::{SHA256, digest};
 use sampan_client::Client;
 use sampan_pki::join::random_password;
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, NAME, NAMESPACE};
@@ -15,8 +16,6 @@ use super::{Error, NAME, NAMESPACE};
 pub(super) const MAX_DEVICES: usize = 32;
 const FORMAT: u32 = 1;
 const KEY: &str = "state.json";
-/// Nodes cannot read a Secret of this type, even if a route names it.
-const TYPE: &str = "sampan.io/dashboard";
 const MAX_ATTEMPTS: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,7 +139,7 @@ impl Publication {
         let bytes = ByteString(serde_json::to_vec(self).unwrap_or_default());
         secret.metadata.namespace = Some(NAMESPACE.to_owned());
         secret.metadata.name = Some(NAME.to_owned());
-        secret.type_ = Some(TYPE.to_owned());
+        secret.type_ = Some(keys::DASHBOARD_SECRET_TYPE.to_owned());
         secret.data = Some([(KEY.to_owned(), bytes)].into());
         secret
     }

@@ -1,5 +1,6 @@
 //! Backups that fail, and volumes that wait for a restore or a move.
 
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::backup::{parse, status_of};
@@ -40,14 +41,14 @@ pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
     };
     let name = claim.name();
     let cause = match (
-        volume.annotation("sampan.io/hold"),
-        volume.annotation("sampan.io/recover"),
+        volume.annotation(keys::HOLD),
+        volume.annotation(keys::RECOVER),
     ) {
         (Some(reason), _) => format!("The volume of claim {name} is held: {reason}"),
         (None, Some(_)) => match status_of(claim, volume).text("error") {
             "" => format!(
                 "The volume of claim {name} waits to be restored on node {}",
-                volume.annotation("sampan.io/node").unwrap_or_default()
+                volume.annotation(keys::VOLUME_NODE).unwrap_or_default()
             ),
             error => format!("The volume of claim {name} cannot be restored: {error}"),
         },

@@ -1,5 +1,6 @@
 //! Where a claim's data is, if the claim does not have it: in a trash, in an unclaimed directory, or in the repository.
 
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::backup::{self, volume_of};
@@ -11,8 +12,6 @@ use crate::kind::{Kind, check_name};
 use crate::reader::{Need, Outcome, Reader};
 use crate::report::Finding;
 
-/// On a Node: the volume directories that no claim uses.
-const INVENTORY: &str = "sampan.io/unused-volumes";
 const MAX_SHOWN: usize = 4;
 
 /// In the order in which an owner would want them.
@@ -58,8 +57,9 @@ fn copies(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<DataCopy> {
     let restore = restore_command(namespace, name);
     let mut all = Vec::new();
     for node in list(reader, Kind::Node) {
-        let inventory: Value = serde_json::from_str(node.annotation(INVENTORY).unwrap_or_default())
-            .unwrap_or_default();
+        let inventory: Value =
+            serde_json::from_str(node.annotation(keys::UNUSED_VOLUMES).unwrap_or_default())
+                .unwrap_or_default();
         let own = inventory
             .list("volumes")
             .iter()

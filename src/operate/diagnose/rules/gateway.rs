@@ -1,5 +1,6 @@
 //! Gateways and their routes. Any controller reports in their status what it finds wrong, so the rules read that.
 
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::{certificates, finalizers, node, requests, routes, traffic};
@@ -191,7 +192,7 @@ fn rejected(reader: &Reader<'_>, route: &Value) -> Outcome {
 
 fn is_built_in(route: &Value) -> bool {
     let mut parents = route.list("status.parents").iter();
-    parents.any(|one| one["controllerName"] == sampan_ingress::GATEWAY_CONTROLLER)
+    parents.any(|one| one["controllerName"] == keys::GATEWAY)
 }
 
 /// A Gateway has no paths of its own, so its listeners get a connection, and a handshake if they name a host.

@@ -4,20 +4,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::url::ROUTE_KINDS;
 use super::{apps, certificates, host_data, node, pod, routes, scheduling, service};
 use crate::json::{Json, selects};
 use crate::kind::{Kind, Subject, WORKLOADS};
-use crate::problems::{
-    DISK_CHECK, MOUNTS_CHECK, Problem, ProblemList, SILENCE_ANNOTATION, Severity, check_key,
-};
+use crate::problems::{DISK_CHECK, MOUNTS_CHECK, Problem, ProblemList, Severity, check_key};
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Layer, ROLLOUT_SECONDS};
 
-/// On a Node while its upgrade may still roll back.
-const UPGRADE_ANNOTATION: &str = "sampan.io/upgrade-trial-seconds";
 /// Follows the mount point in the error of the kubelet, the provisioner and the backups.
 const NOT_MOUNTED: &str = " is listed in /etc/fstab, but is not mounted";
 /// Follows the mount point in the result of a node's check.
@@ -286,7 +283,7 @@ impl<'a> Grouping<'_, 'a> {
         };
         let now = self.reader.facts.now;
         let age = problem.since.map_or(0, |since| now - since.as_second());
-        let is_upgrade = down.annotation(UPGRADE_ANNOTATION).is_some();
+        let is_upgrade = down.annotation(keys::UPGRADE_TRIAL_SECONDS).is_some();
         let is_reporting = down
             .condition("Ready")
             .is_some_and(|ready| ready["status"] == "False");
@@ -356,7 +353,7 @@ impl<'a> Grouping<'_, 'a> {
     fn is_silenced(&self, subject: &Subject) -> bool {
         let namespace = Subject::named(Kind::Namespace, "", &subject.namespace);
         let holders = [subject, &namespace].into_iter();
-        let mut values = holders.filter_map(|one| self.object(one)?.annotation(SILENCE_ANNOTATION));
+        let mut values = holders.filter_map(|one| self.object(one)?.annotation(keys::SILENCE));
         // The object's own annotation decides, so that one workload can be heard in a silenced namespace.
         values.next().is_some_and(|value| {
             ["true", "yes", "on", "1"].contains(&value.trim().to_ascii_lowercase().as_str())

@@ -5,6 +5,7 @@ use jiff::tz::TimeZone;
 use sampan_api::cron::Schedule;
 use sampan_ingress::issuing::{HostStatus, STATUS};
 use sampan_reasons::checks::{OTHER_NODES, Severity};
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::{
@@ -188,7 +189,7 @@ impl<'a> Outlook<'_, 'a> {
             let status = status_of(claim, volume);
             let is_local = matches!(
                 volume.annotation("pv.kubernetes.io/provisioned-by"),
-                Some("sampan.io/local-path" | super::replication::PROVISIONER)
+                Some(keys::LOCAL_PATH_PROVISIONER | keys::REPLICATED_PROVISIONER)
             );
             let is_ephemeral = claim.controller().is_some_and(|one| one["kind"] == "Pod");
             let is_covered =
@@ -273,7 +274,7 @@ impl<'a> Outlook<'_, 'a> {
 }
 
 fn own_interval(claim: &Value) -> Option<i64> {
-    let text = claim.annotation("sampan.io/backup-interval")?;
+    let text = claim.annotation(keys::BACKUP_INTERVAL)?;
     let text = text.trim().to_ascii_lowercase();
     let interval = sampan_duration::parse(&text, sampan_duration::Syntax::Extended).ok()?;
     i64::try_from(interval.as_secs())

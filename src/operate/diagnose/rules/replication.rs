@@ -1,5 +1,6 @@
 //! Replicated volumes that cannot be used, or have only one current copy.
 
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::backup::volume_of;
@@ -7,8 +8,6 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-
-pub(super) const PROVISIONER: &str = "sampan.io/replicated";
 
 pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
     with_health(reader, claim, "Unavailable")
@@ -19,8 +18,9 @@ pub(super) fn degraded(reader: &Reader<'_>, claim: &Value) -> Outcome {
 }
 
 fn with_health(reader: &Reader<'_>, claim: &Value, health: &str) -> Outcome {
-    let persistent = volume_of(reader, claim)?
-        .filter(|one| one.annotation("pv.kubernetes.io/provisioned-by") == Some(PROVISIONER));
+    let persistent = volume_of(reader, claim)?.filter(|one| {
+        one.annotation("pv.kubernetes.io/provisioned-by") == Some(keys::REPLICATED_PROVISIONER)
+    });
     let Some(name) = persistent.and_then(|one| one.text("spec.local.path").rsplit('/').nth(1))
     else {
         return Ok(None);

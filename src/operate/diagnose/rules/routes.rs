@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::entry_points::relocate;
@@ -209,7 +210,7 @@ pub(super) fn ingress_nodes(reader: &Reader<'_>) -> Vec<IpAddr> {
     let listens = |node: &&Value| {
         node.is_ready()
             && node
-                .annotation(sampan_ingress::PORTS_ANNOTATION)
+                .annotation(keys::INGRESS_PORTS)
                 .is_some_and(|ports| !ports.is_empty())
     };
     let nodes = reader.list_detail(Kind::Node, "").iter().filter(listens);

@@ -1,5 +1,6 @@
 //! An app that breaks soon after an update. Its node has recorded both versions in an event, which lasts for an hour.
 
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::json::{Json, event_time};
@@ -51,7 +52,7 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
     if event["reason"] != PROTECTED {
         return;
     }
-    if object["metadata"]["labels"]["compose.sampan.io/project"].is_string() {
+    if object["metadata"]["labels"][keys::COMPOSE_PROJECT].is_string() {
         problem.next = "sampan compose undo   # in the project's directory".to_owned();
     } else if ![Kind::Pod, Kind::Job].contains(&app.kind) {
         problem.next = format!("sampan undo {}", app.arguments());

@@ -6,12 +6,11 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use sampan_api::Status;
 use sampan_client::{Client, Error, List, Request, Transport, WatchStream};
+use sampan_types::keys;
 
 use super::*;
 use crate::Source;
-use crate::problems::{
-    CLUSTER_RULES, KUBE_SYSTEM_RULES, NODE_LEASE_RULES, ProblemList, SILENCE_ANNOTATION, Severity,
-};
+use crate::problems::{CLUSTER_RULES, KUBE_SYSTEM_RULES, NODE_LEASE_RULES, ProblemList, Severity};
 use crate::report::Overview;
 
 const DAY: i64 = 86_400;
@@ -129,7 +128,7 @@ pub(super) fn crashed() -> Value {
 }
 
 fn silence() -> Value {
-    json!({"metadata": {"annotations": {SILENCE_ANNOTATION: " True"}}})
+    json!({"metadata": {"annotations": {keys::SILENCE: " True"}}})
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,7 @@
 //! Real requests, and URLs.
 
+use sampan_types::keys;
+
 use super::*;
 use crate::probe::Certificate;
 
@@ -316,8 +318,7 @@ async fn an_ingress_route_is_compiled_followed_and_tried() {
     world
         .expect("ingressroute/web", Layer::Ingress, "listens on no node")
         .await;
-    let world = world
-        .pi(json!({"metadata": {"annotations": {sampan_ingress::PORTS_ANNOTATION: "80,443"}}}));
+    let world = world.pi(json!({"metadata": {"annotations": {keys::INGRESS_PORTS: "80,443"}}}));
     world
         .expect("ingressroute/web", Layer::None, "is healthy")
         .await;

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use sampan_api::meta::{self, items, text};
-use sampan_volumes::local_storage::{NODE_ANNOTATION, directory};
+use sampan_types::keys;
+use sampan_volumes::local_storage::directory;
 use serde_json::{Value, json};
 
 use super::{Context, Object, packaged};
@@ -12,7 +13,6 @@ use crate::Report;
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const K3S_PROVISIONER: &str = "rancher.io/local-path";
-const PROVISIONER: &str = "sampan.io/local-path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Sampan reads it as its own default directory.
 const DEFAULT_PATH: &str = "%{DEFAULT_LOCAL_STORAGE_PATH}%";
@@ -49,7 +49,7 @@ pub(super) fn adopt(objects: &mut [Object], context: &Context<'_>, report: &mut 
     let Some(class) = objects.iter_mut().find(is_packaged_class) else {
         return endangered;
     };
-    class.edit(|class| meta::set(class, &["provisioner"], PROVISIONER));
+    class.edit(|class| meta::set(class, &["provisioner"], keys::LOCAL_PATH_PROVISIONER));
 
     let nodes = objects.iter().filter(|one| one.kind() == "Node");
     let nodes = BTreeMap::from_iter(
@@ -87,11 +87,11 @@ pub(super) fn adopt(objects: &mut [Object], context: &Context<'_>, report: &mut 
             meta::set(
                 volume,
                 &["metadata", "annotations", PROVISIONED_BY],
-                PROVISIONER,
+                keys::LOCAL_PATH_PROVISIONER,
             );
             meta::set(
                 volume,
-                &["metadata", "annotations", NODE_ANNOTATION],
+                &["metadata", "annotations", keys::VOLUME_NODE],
                 node.as_str(),
             );
             if meta::remove(volume, &["spec", "hostPath"]).is_some() {

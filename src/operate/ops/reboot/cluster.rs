@@ -9,12 +9,12 @@ use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::site::is_remote;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
-use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
 use sampan_replication::health::Health;
 use sampan_replication::resource::{Phase, ReplicatedVolume};
 use sampan_scheduler::volumes::is_reachable;
+use sampan_types::keys::{self, UPGRADE_TRIAL_SECONDS};
 
-use crate::upgrade::order::{TRIAL_ANNOTATION, rollback_window};
+use crate::upgrade::order::rollback_window;
 
 /// A server that is further behind than this many log entries is still catching up.
 const MAX_LAG: u64 = 100;
@@ -54,7 +54,7 @@ pub(super) fn upgrade_obstacle(node: &Node) -> Option<String> {
     rollback_window(&node.metadata).filter(|_| is_ready(node))?;
     let name = name_of(node);
     Some(format!(
-        "{name} is being upgraded. If that has died: kubectl annotate node {name} {TRIAL_ANNOTATION}-"
+        "{name} is being upgraded. If that has died: kubectl annotate node {name} {UPGRADE_TRIAL_SECONDS}-"
     ))
 }
 
@@ -113,7 +113,7 @@ impl Cluster {
     /// Between the tasks of a restore or an undo, only the hold shows it. Its command may run on any server.
     fn hold_obstacle(&self, node: &Node) -> Option<String> {
         self.volumes.iter().find_map(|volume| {
-            let reason = annotation(&volume.metadata, HOLD_ANNOTATION)?;
+            let reason = annotation(&volume.metadata, keys::HOLD)?;
             let name = volume.metadata.name.as_ref()?;
             (is_server(node) || is_reachable(volume, node))
                 .then(|| format!("the volume {name} is held: {reason}"))

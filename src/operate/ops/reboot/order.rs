@@ -6,20 +6,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::annotation;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::cluster::name_of;
 use super::resource::{RebootPlan, Run, Step};
 use crate::check::{Finding, Severity};
-
-/// `RUN/STEP`.
-pub(super) const ORDER_ANNOTATION: &str = "sampan.io/reboot";
-/// The order, a space, and one of the replies below or else an error.
-pub(super) const REPLY_ANNOTATION: &str = "sampan.io/reboot-reply";
-/// The cordon is ours.
-const CORDON_ANNOTATION: &str = "sampan.io/reboot-cordon";
-/// The node reports this among its checks, which makes it a problem.
-const FAILURE_ANNOTATION: &str = "sampan.io/reboot-failure";
 
 pub(super) const PASSED: &str = "passed";
 pub(super) const NOT_NEEDED: &str = "not-needed";
@@ -36,13 +28,13 @@ pub(super) fn of(run: &Run) -> String {
 
 /// The node's reply to the current step.
 pub(super) fn reply<'a>(node: &'a Node, run: &Run) -> Option<&'a str> {
-    let (order, reply) = annotation(&node.metadata, REPLY_ANNOTATION)?.split_once(' ')?;
+    let (order, reply) = annotation(&node.metadata, keys::REBOOT_REPLY)?.split_once(' ')?;
     (order == of(run)).then_some(reply)
 }
 
 /// For how long the Pods that were not drained wait for a node that reboots.
 pub fn eviction_delay(node: &Node) -> Option<Duration> {
-    let order = annotation(&node.metadata, ORDER_ANNOTATION)?;
+    let order = annotation(&node.metadata, keys::REBOOT)?;
     order.ends_with("/Rebooting").then_some(EVICTION_DELAY)
 }
 
@@ -51,7 +43,7 @@ pub fn finding(node: &Node) -> Option<Finding> {
     Some(Finding {
         subject: "reboot",
         severity: Severity::Warning,
-        message: annotation(&node.metadata, FAILURE_ANNOTATION)?.to_owned(),
+        message: annotation(&node.metadata, keys::REBOOT_FAILURE)?.to_owned(),
     })
 }
 
@@ -82,15 +74,15 @@ pub(super) fn node_patch(plan: &RebootPlan, node: &Node) -> Option<Value> {
 
     let needs_cordon = run.is_some_and(|run| matches!(run.step, Step::Draining | Step::Rebooting));
     let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
-    let has_foreign_cordon = is_cordoned && current(CORDON_ANNOTATION).is_none();
+    let has_foreign_cordon = is_cordoned && current(keys::REBOOT_CORDON).is_none();
     let unschedulable = needs_cordon || has_foreign_cordon;
     let mark = (needs_cordon && !has_foreign_cordon).then(|| "true".to_owned());
 
     let wanted = [
-        (ORDER_ANNOTATION, run.map(of)),
-        (REPLY_ANNOTATION, run.and(current(REPLY_ANNOTATION))),
-        (CORDON_ANNOTATION, mark),
-        (FAILURE_ANNOTATION, warning(plan, name)),
+        (keys::REBOOT, run.map(of)),
+        (keys::REBOOT_REPLY, run.and(current(keys::REBOOT_REPLY))),
+        (keys::REBOOT_CORDON, mark),
+        (keys::REBOOT_FAILURE, warning(plan, name)),
     ];
     if unschedulable == is_cordoned && wanted.iter().all(|(key, value)| current(key) == *value) {
         return None;

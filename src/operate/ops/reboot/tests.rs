@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use k8s_openapi::jiff::{Timestamp, tz::TimeZone};
+use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::tz::TimeZone;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
 use sampan_replication::health::Health;
 use sampan_replication::resource::{Phase, ReplicatedVolume};
+use sampan_types::keys;
 use serde_json::{Value, from_value, json};
 
 use super::cluster::{Cluster, quorum_obstacle};
@@ -240,12 +242,11 @@ fn a_cancelled_order_ends_only_when_its_machine_says_so() {
 
 #[test]
 fn a_held_volume_keeps_its_machine_on() {
-    use sampan_kubelet::volumes::hold::HOLD_ANNOTATION;
     let mut cluster = cluster(Vec::new());
     for (holder, expected) in [("a", "pv is held: an undo"), ("b", "Proceed")] {
         let term =
             json!({"matchExpressions": [{"key": "name", "operator": "In", "values": [holder]}]});
-        let volume = json!({"metadata": {"name": "pv", "annotations": {HOLD_ANNOTATION: "an undo"}},
+        let volume = json!({"metadata": {"name": "pv", "annotations": {keys::HOLD: "an undo"}},
             "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}});
         cluster.volumes = vec![from_value(volume).unwrap()];
         assert!(obstacle(&cluster).contains(expected), "{holder}");

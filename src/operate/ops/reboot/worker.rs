@@ -9,14 +9,13 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Lister};
 use sampan_config::Settings;
 use sampan_installer::{programs, starts_at_boot};
+use sampan_types::keys;
 use sampan_util::{Backoff, task};
 use tokio::time::sleep;
 
 use super::cluster::upgrade_obstacle;
 use super::host;
-use super::order::{
-    self, BACKING_UP, GOING_DOWN, NOT_NEEDED, ORDER_ANNOTATION, PASSED, RECALLED, REPLY_ANNOTATION,
-};
+use super::order::{self, BACKING_UP, GOING_DOWN, NOT_NEEDED, PASSED, RECALLED};
 use super::resource::{RebootPlan, Run, Step};
 use crate::upgrade::gate::Gate;
 use crate::upgrade::order::Subject;
@@ -60,7 +59,7 @@ impl Worker<'_> {
 
     fn order(&self) -> Option<String> {
         let node = self.nodes.get(None, self.name)?;
-        annotation(&node.metadata, ORDER_ANNOTATION).map(str::to_owned)
+        annotation(&node.metadata, keys::REBOOT).map(str::to_owned)
     }
 
     async fn obey(&self, order: &str, checked: &mut Option<String>) {
@@ -177,7 +176,7 @@ impl Worker<'_> {
         if !self.has_replied(run, reply) {
             let node = Subject::Node(self.name.to_owned());
             let value = format!("{} {reply}", order::of(run));
-            retry(|| node.annotate(self.client, REPLY_ANNOTATION, Some(value.clone()))).await;
+            retry(|| node.annotate(self.client, keys::REBOOT_REPLY, Some(value.clone()))).await;
         }
     }
 }

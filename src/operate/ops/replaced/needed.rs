@@ -9,9 +9,9 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, ListParams};
 use sampan_cluster::backup::DATA;
 use sampan_config::Settings;
-use sampan_kubelet::volumes::hold::{HOLD_ANNOTATION, RECOVER_ANNOTATION};
 use sampan_store::SqliteOptions;
 use sampan_store::raft::LostWrites;
+use sampan_types::keys;
 use sampan_util::{disk, mountinfo};
 
 use super::name::{self, REMOVING};
@@ -46,7 +46,7 @@ impl ClusterVolumes {
                     .map(PathBuf::from)
             });
             let has = |key| annotation(&volume.metadata, key).is_some();
-            if has(HOLD_ANNOTATION) || has(RECOVER_ANNOTATION) {
+            if has(keys::HOLD) || has(keys::RECOVER) {
                 let name = path.as_deref().and_then(Path::file_name);
                 cluster
                     .unsettled

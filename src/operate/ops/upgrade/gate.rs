@@ -14,11 +14,11 @@ use sampan_cluster::info;
 use sampan_config::Settings;
 use sampan_config::settings::nth_address;
 use sampan_netlink::namespace::Namespace;
+use sampan_types::keys::{self, HEALTH_GATE};
 use serde_json::json;
 use tokio::time::Instant;
 
 const NAMESPACE: &str = "kube-system";
-const LABEL: &str = "sampan.io/health-gate";
 /// In the container's environment, by which its process is found.
 const VARIABLE: &str = "SAMPAN_HEALTH_GATE";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -124,7 +124,7 @@ impl Gate<'_> {
             drop(std::fs::remove_file(static_pod_path(self.settings)));
             return;
         }
-        let own = ListParams::labels(format!("{LABEL}={}", self.node_name()));
+        let own = ListParams::labels(format!("{HEALTH_GATE}={}", self.node_name()));
         let pods = self.client.list::<Pod>(Some(NAMESPACE), &own).await;
         for pod in pods.unwrap_or_default() {
             let (name, options) = (
@@ -181,7 +181,7 @@ impl Gate<'_> {
             let required = json!({"nodeSelectorTerms": [term]});
             spec["affinity"] = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}});
         }
-        let metadata = json!({"name": format!("sampan-health-gate-{id}"), "namespace": NAMESPACE, "labels": {LABEL: node}});
+        let metadata = json!({"name": format!("sampan-health-gate-{id}"), "namespace": NAMESPACE, "labels": {HEALTH_GATE: node}});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
         Ok(serde_json::from_value(pod)?)
     }

@@ -12,12 +12,13 @@ use sampan_installer::environment::RELEASE_KEY;
 use sampan_installer::runtime::Candidate;
 use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
+use sampan_types::keys::{self, UPGRADE_TRIAL_SECONDS};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::attempt::Attempts;
 use super::command::{Host, Options, say};
 use super::gate::Gate;
-use super::order::{Subject, TRIAL_ANNOTATION};
+use super::order::Subject;
 use super::policy::{Index, Policy};
 use super::source::{Choice, Source};
 use super::staged::Staged;
@@ -317,9 +318,12 @@ async fn mark_trial(gate: &Gate<'_>, timeout: Option<Duration>) {
         return;
     };
     let seconds = timeout.map(|timeout| timeout.as_secs().to_string());
-    if let Err(error) = node.annotate(gate.client, TRIAL_ANNOTATION, seconds).await {
+    if let Err(error) = node
+        .annotate(gate.client, UPGRADE_TRIAL_SECONDS, seconds)
+        .await
+    {
         say(format!(
-            "warning: cannot update the Node's annotation {TRIAL_ANNOTATION}: {error}"
+            "warning: cannot update the Node's annotation {UPGRADE_TRIAL_SECONDS}: {error}"
         ));
     }
 }

@@ -11,13 +11,10 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch, Waiter};
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-pub const ORDER_ANNOTATION: &str = "sampan.io/upgrade";
-pub const STATUS_ANNOTATION: &str = "sampan.io/upgrade-status";
-/// On a Node while its upgrade may still roll back, with or without an order: the health gate's timeout in seconds.
-pub const TRIAL_ANNOTATION: &str = "sampan.io/upgrade-trial-seconds";
 pub const LEASE_NAMESPACE: &str = "kube-system";
 pub(super) const FORMAT: u32 = 1;
 
@@ -44,7 +41,7 @@ impl Order {
     }
 
     pub fn of(metadata: &ObjectMeta) -> Option<Self> {
-        let order: Self = serde_json::from_str(annotation(metadata, ORDER_ANNOTATION)?).ok()?;
+        let order: Self = serde_json::from_str(annotation(metadata, keys::UPGRADE)?).ok()?;
         (order.format == FORMAT && order.id.len() <= 64).then_some(order)
     }
 }
@@ -60,7 +57,7 @@ pub fn rollback_window(node: &ObjectMeta) -> Option<Duration> {
         let is_running = Status::of(node)?.progress?.state == State::Running;
         Some(Order::of(node).filter(|_| is_running)?.timeout_seconds)
     };
-    let marked = annotation(node, TRIAL_ANNOTATION).and_then(|text| text.parse().ok());
+    let marked = annotation(node, keys::UPGRADE_TRIAL_SECONDS).and_then(|text| text.parse().ok());
     let gate: u64 = marked.or_else(ordered)?;
     Some(Duration::from_secs(
         gate.min(MAX_GATE_SECONDS) + RESTARTS_SECONDS,
@@ -90,7 +87,8 @@ impl Status {
     }
 
     pub fn of(metadata: &ObjectMeta) -> Option<Self> {
-        let status: Self = serde_json::from_str(annotation(metadata, STATUS_ANNOTATION)?).ok()?;
+        let status: Self =
+            serde_json::from_str(annotation(metadata, keys::UPGRADE_STATUS)?).ok()?;
         (status.format == FORMAT).then_some(status)
     }
 }
@@ -149,7 +147,7 @@ impl Subject {
     /// `None` withdraws the order.
     pub async fn set_order(&self, client: &Client, order: Option<&Order>) -> Result<(), Error> {
         let value = order.map(|order| json!(order).to_string());
-        self.annotate(client, ORDER_ANNOTATION, value).await
+        self.annotate(client, keys::UPGRADE, value).await
     }
 
     pub async fn annotate(
@@ -203,8 +201,14 @@ mod tests {
             Some(rollback_window(&node)?.as_secs())
         };
         assert_eq!(window(json!({})), None);
-        assert_eq!(window(json!({TRIAL_ANNOTATION: "120"})), Some(420));
-        assert_eq!(window(json!({TRIAL_ANNOTATION: "99999"})), Some(1500));
+        assert_eq!(
+            window(json!({keys::UPGRADE_TRIAL_SECONDS: "120"})),
+            Some(420)
+        );
+        assert_eq!(
+            window(json!({keys::UPGRADE_TRIAL_SECONDS: "99999"})),
+            Some(1500)
+        );
         for (state, expected) in [(State::Running, Some(360)), (State::Failed, None)] {
             let status = json!(Status::own(Some(Progress {
                 state,
@@ -213,7 +217,7 @@ mod tests {
             .to_string();
             let order = json!(Order::new("release", 60)).to_string();
             assert_eq!(
-                window(json!({ORDER_ANNOTATION: order, STATUS_ANNOTATION: status})),
+                window(json!({keys::UPGRADE: order, keys::UPGRADE_STATUS: status})),
                 expected
             );
         }

@@ -10,11 +10,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Error, ListParams, Reconcile, Reconciler};
 use sampan_installer::Upgrade;
+use sampan_types::keys;
 use sampan_util::{Shutdown, task};
 use serde_json::json;
 
 use super::attempt::Attempts;
-use super::order::{LEASE_NAMESPACE, Order, Progress, STATUS_ANNOTATION, State, Status, Subject};
+use super::order::{LEASE_NAMESPACE, Order, Progress, State, Status, Subject};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -135,7 +136,7 @@ impl Reconcile for Orders {
         }
         let (subject, value) = (&self.worker.subject, json!(status).to_string());
         subject
-            .annotate(&api.client, STATUS_ANNOTATION, Some(value))
+            .annotate(&api.client, keys::UPGRADE_STATUS, Some(value))
             .await
     }
 }

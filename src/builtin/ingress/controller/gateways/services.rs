@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::{Error, ListParams, ObjectKey, Reconciler};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use crate::controller::pool;
 use crate::routes::Listener;
 use crate::settings::NAMESPACE;
-use crate::sources::gateway::{
-    Gateway, SERVICE_LABEL, TARGET_PORTS, hash, port_name, service_key, target_port,
-};
+use crate::sources::gateway::{Gateway, TARGET_PORTS, hash, port_name, service_key, target_port};
 
 /// The nodes' port for each of a Gateway's.
 type Ports = BTreeMap<Listener, u16>;
@@ -62,7 +61,7 @@ pub(super) async fn update(
     api: &Reconciler,
 ) -> (BTreeMap<ObjectKey, Vec<String>>, Result<(), Error>) {
     let services = api
-        .follow_with::<Service>(None, ListParams::labels(SERVICE_LABEL), |_| true)
+        .follow_with::<Service>(None, ListParams::labels(keys::GATEWAY), |_| true)
         .await;
     let (mut addresses, mut result) = (BTreeMap::new(), Ok(()));
     // A refused Gateway keeps its address while it is being repaired.
@@ -110,6 +109,6 @@ fn wanted(gateway: &Gateway, ports: &Ports) -> Value {
     let ports = Value::from_iter(ports.iter().map(|(public, target)| {
         json!({"name": port_name(*public), "port": public.port, "protocol": public.protocol(), "targetPort": target})
     }));
-    let metadata = json!({"labels": {SERVICE_LABEL: "true"}, "annotations": {SERVICE_LABEL: gateway.key().to_string()}});
+    let metadata = json!({"labels": {keys::GATEWAY: "true"}, "annotations": {keys::GATEWAY: gateway.key().to_string()}});
     json!({"metadata": metadata, "spec": pool::spec(address.as_deref(), &ports)})
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::jiff::Timestamp;
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use crate::objects::CustomObject;
 use crate::problem::Problem;
 use crate::sources::gateway::{
-    Attachment, CONTROLLER, ConditionFailure, GROUP, Gateway, GatewayListener, Parent, read_class,
+    Attachment, ConditionFailure, GROUP, Gateway, GatewayListener, Parent, read_class,
 };
 
 /// Sorted, as the API demands. The conformance suite runs the tests of these.
@@ -215,7 +216,7 @@ pub(crate) fn route(
     attachment: Option<&Attachment>,
     stamp: Stamp,
 ) -> Option<Value> {
-    let is_ours = |entry: &Value| entry["controllerName"] == CONTROLLER;
+    let is_ours = |entry: &Value| entry["controllerName"] == keys::GATEWAY;
     let mut entries = Vec::from_iter(items(&route.status["parents"]).cloned());
     if attachment.is_none() && !entries.iter().any(is_ours) {
         return None;
@@ -238,7 +239,7 @@ pub(crate) fn route(
             .iter()
             .position(|entry| is_ours(entry) && entry["parentRef"] == *reference);
         let index = known.unwrap_or_else(|| {
-            entries.push(json!({"controllerName": CONTROLLER, "parentRef": reference}));
+            entries.push(json!({"controllerName": keys::GATEWAY, "parentRef": reference}));
             entries.len() - 1
         });
         let partly = partly.iter().filter(|_| refusal.is_none());

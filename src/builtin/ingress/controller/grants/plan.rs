@@ -9,6 +9,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::rbac::v1::PolicyRule;
 use sampan_client::{ObjectKey, nodes, site};
+use sampan_types::keys::SERVE_ON;
 
 use super::Rules;
 use crate::compile::Compiled;
@@ -17,7 +18,7 @@ use crate::controller::quota::{self, Demand};
 use crate::events::Warning;
 use crate::issuing;
 use crate::problem::{Problem, Source};
-use crate::serve_on::{self, SERVE_ON_ANNOTATION, patterns};
+use crate::serve_on::{self, patterns};
 
 /// Of all routes, without the issuer's. With the next limit and that of the requests, a Role always fits into the store.
 const MAX_SECRETS: usize = 2000;
@@ -132,7 +133,7 @@ fn list_of(nodes: &[&str]) -> String {
 
 impl<'a> Planner<'a> {
     fn annotation(&self, source: &Source) -> Option<&'a str> {
-        nodes::annotation(self.claims.object(source)?, SERVE_ON_ANNOTATION)
+        nodes::annotation(self.claims.object(source)?, SERVE_ON)
     }
 
     fn warn(&mut self, source: &Source, reason: &'static str, message: String) {
@@ -280,7 +281,7 @@ impl<'a> Planner<'a> {
         let (admitted, refused) = quota::admit(demands, MAX_RULE_BYTES);
         for (source, _) in refused {
             let message = format!(
-                "the annotation {SERVE_ON_ANNOTATION} has no effect: the names of all remote nodes and their Secrets may take {} KiB, and this namespace has used its share; use patterns such as shop-*",
+                "the annotation {SERVE_ON} has no effect: the names of all remote nodes and their Secrets may take {} KiB, and this namespace has used its share; use patterns such as shop-*",
                 MAX_RULE_BYTES >> 10
             );
             self.warn(source, "LimitExceeded", message);
@@ -320,7 +321,7 @@ impl<'a> Planner<'a> {
             });
             let advice = match obstacle {
                 None => format!(
-                    "list those that should serve it in the annotation {SERVE_ON_ANNOTATION}, or set that to \"\" for none"
+                    "list those that should serve it in the annotation {SERVE_ON}, or set that to \"\" for none"
                 ),
                 Some((secret, Obstacle::LostConflict)) => {
                     format!(
@@ -328,7 +329,7 @@ impl<'a> Planner<'a> {
                     )
                 }
                 Some((secret, Obstacle::Owner(owner))) => format!(
-                    "{secret} belongs to {owner}, which can release it by the annotation {SERVE_ON_ANNOTATION}"
+                    "{secret} belongs to {owner}, which can release it by the annotation {SERVE_ON}"
                 ),
             };
             let message =
@@ -348,7 +349,7 @@ impl<'a> Planner<'a> {
                 continue;
             }
             let message = format!(
-                "the token in its request headers is withheld from the wan or metered nodes {}, which answer 503; list those that should get it in the annotation {SERVE_ON_ANNOTATION}, or set that to \"\" for none",
+                "the token in its request headers is withheld from the wan or metered nodes {}, which answer 503; list those that should get it in the annotation {SERVE_ON}, or set that to \"\" for none",
                 list_of(&lacking)
             );
             self.warn(holder, "SecretWithheld", message);

@@ -3,6 +3,7 @@
 use sampan_api::Selector;
 use sampan_client::ObjectKey;
 use sampan_client::nodes::annotation;
+use sampan_types::keys::IGNORE;
 use serde_json::Value;
 
 use crate::compile::Compiler;
@@ -10,8 +11,6 @@ use crate::fields::Document;
 use crate::objects::{CustomObject, Kind};
 use crate::problem::Problem;
 
-/// On a policy, with the value `true`: its targets are served without it.
-const OVERRIDE_ANNOTATION: &str = "sampan.io/ignore";
 const ISTIO: &str = "security.istio.io/v1";
 const ENVOY: &str = "gateway.envoyproxy.io/v1alpha1";
 const TARGET_FIELDS: [&str; 3] = ["targetRef", "targetRefs", "targetSelectors"];
@@ -160,7 +159,7 @@ pub(super) fn check(
                 && kind == Kind::Gateway
                 && own.namespace == key.namespace
                 && selects_pods_of(&policy.spec, &key);
-            let wish = Value::from(annotation(&policy.metadata, OVERRIDE_ANNOTATION));
+            let wish = Value::from(annotation(&policy.metadata, IGNORE));
             let is_overridden = Document::new(&wish).root().is_on() == Ok(true);
             if is_overridden || !(is_by_pods || targets(policy, kind, object, section)) {
                 continue;
@@ -169,7 +168,7 @@ pub(super) fn check(
             if guards.applies_to(&policy.spec) {
                 let group = foreign.group_and_version().0;
                 verdict = verdict.and(Err(Problem::Refused(format!(
-                    "{name} {own} restricts access and is not supported: replace it with a Middleware or an allow-list, and then delete it or run kubectl -n {} annotate {plural}.{group} {} {OVERRIDE_ANNOTATION}=true",
+                    "{name} {own} restricts access and is not supported: replace it with a Middleware or an allow-list, and then delete it or run kubectl -n {} annotate {plural}.{group} {} {IGNORE}=true",
                     own.namespace, own.name
                 ))));
             } else {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use sampan_client::{ObjectKey, Patch, Waiter, optional};
 use sampan_kubelet::pod;
 use sampan_kubelet::volumes::path_hold;
+use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -42,7 +43,7 @@ impl Hold {
 
     fn path_annotation(&self) -> String {
         let name = self.metadata.name.as_deref().unwrap_or_default();
-        format!("{}{name}", path_hold::ANNOTATION_PREFIX)
+        format!("{}{name}", keys::PATH_HOLD_PREFIX)
     }
 }
 

@@ -9,11 +9,11 @@ use sampan_client::{ObjectKey, Patch};
 use sampan_replication::health::Health;
 use sampan_replication::protocol::{Mode, State};
 use sampan_replication::resource::ReplicatedVolume;
+use sampan_types::keys;
 use sampan_volumes_replicated::Lag;
 use serde_json::json;
 
 use super::placed;
-use crate::local_storage::NODE_ANNOTATION;
 use crate::operator::{Operator, RestoredVolume};
 use crate::plan::order::DataCopy;
 use crate::plan::source::Copies;
@@ -104,7 +104,7 @@ impl Operator {
             "the copy that it had".to_owned(),
         )];
         // The owner has chosen this copy over any later snapshot.
-        annotate(&self.client, &bound.name, json!({NODE_ANNOTATION: node})).await?;
+        annotate(&self.client, &bound.name, json!({keys::VOLUME_NODE: node})).await?;
         self.snapshot_restored(&promoted).await;
         Ok(promoted)
     }

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use jiff::Timestamp;
+use sampan_types::keys;
 
 use super::*;
 use crate::plan::history;
@@ -155,7 +156,7 @@ fn a_failover_from_a_node_of_an_earlier_release_raises_no_alarm() {
 
     let path = sampan_replication::host::data_path("replicated-1");
     let annotations =
-        serde_json::json!({crate::local_storage::PROVISIONED_BY: crate::replicated::PROVISIONER});
+        serde_json::json!({crate::local_storage::PROVISIONED_BY: keys::REPLICATED_PROVISIONER});
     let object = serde_json::json!({"metadata": {"annotations": annotations}, "spec": {"local": {"path": path}}});
     let mut replicated = volume("photos");
     replicated.object = serde_json::from_value(object).unwrap();

@@ -4,6 +4,7 @@ use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::tz::TimeZone;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_types::keys;
 
 use super::*;
 
@@ -47,7 +48,7 @@ fn a_damaged_status_keeps_a_prune_from_trusting_the_listing() {
         ..Copies::default()
     };
     let mut check = |text: String| {
-        volume.object.metadata.annotations = Some([(crate::STATUS_ANNOTATION.into(), text)].into());
+        volume.object.metadata.annotations = Some([(keys::BACKUP_STATUS.into(), text)].into());
         let checked = check_listing(&copies, std::slice::from_ref(&volume), false);
         (checked.is_ok(), volume.status())
     };

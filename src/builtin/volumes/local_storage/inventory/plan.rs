@@ -7,11 +7,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::nodes::annotation;
 use sampan_config::VOLUME_TRASH_DIRECTORY as TRASH;
+use sampan_types::keys;
 
 use super::{Reason, UNCLAIMED_PREFIX, UnusedVolume};
 use crate::REPLACED;
 use crate::local_storage::trash::TrashedVolume;
-use crate::local_storage::{NODE_ANNOTATION, directory, is_ours, is_reclaimed};
+use crate::local_storage::{directory, is_ours, is_reclaimed};
 use crate::position::DirectoryPosition;
 
 /// What the cluster expects on a node.
@@ -51,7 +52,7 @@ impl KnownVolume {
         let status = volume.status.as_ref();
         let is_released = status.and_then(|status| status.phase.as_deref()) == Some("Released");
         let claim = crate::claim_of(volume).filter(|_| !is_released);
-        let node = annotation(&volume.metadata, NODE_ANNOTATION).filter(|_| is_ours(volume));
+        let node = annotation(&volume.metadata, keys::VOLUME_NODE).filter(|_| is_ours(volume));
         Self {
             name: volume.metadata.name.clone().unwrap_or_default(),
             path: path.map(PathBuf::from).unwrap_or_default(),

@@ -1,8 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 
+use sampan_types::keys::UNUSED_VOLUMES;
 use serde_json::json;
 
 use super::*;
@@ -66,7 +68,7 @@ fn every_directory_is_in_use_in_the_trash_or_unclaimed() {
         fs::set_permissions(root.join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
 
-    let inventory = Inventory::take(&survey, &trash);
+    let inventory = take(&survey, &trash);
     for (name, expected) in cases {
         let mut volumes = inventory.volumes.iter();
         let found = volumes.find(|volume| volume.path == root.join(name));
@@ -113,13 +115,13 @@ fn a_report_outlasts_a_disk_that_cannot_be_read() {
             "since": "2026-07-01T00:00:00Z", "toClaim": "b-1"})
     };
     let stored = json!({"volumes": [entry("a/b"), entry("a/$(reboot)")]}).to_string();
-    let node = object(json!({"metadata": {"name": "pi", "annotations": {ANNOTATION: stored}}}));
+    let node = object(json!({"metadata": {"name": "pi", "annotations": {UNUSED_VOLUMES: stored}}}));
     let after = |unreadable: &str| {
         let now = Inventory {
             unreadable: [unreadable.into()].into(),
             ..Inventory::default()
         };
-        now.for_report(Inventory::of(&node)).volumes
+        for_report(now, Inventory::of(&node)).volumes
     };
     assert_eq!(json!(after("/usb")), json!([entry("a/b")]));
     assert_eq!(

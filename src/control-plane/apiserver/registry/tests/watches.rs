@@ -1,5 +1,7 @@
 //! Watches: order, selectors, bookmarks, expiry.
 
+use sampan_types::keys;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -313,7 +315,7 @@ async fn a_metered_node_gets_endpoints_in_batches_and_policies_at_once() {
     const SLICES: &str = "discovery.k8s.io/v1/endpointslices";
     const POLICIES: &str = "networking.k8s.io/v1/networkpolicies";
     let bed = bed();
-    let annotations = json!({sampan_client::site::UNREACHABLE_ANNOTATION: "pi"});
+    let annotations = json!({keys::UNREACHABLE_NODES: "pi"});
     let node = json!({"metadata": {"name": "shed", "annotations": annotations}});
     let start = revision(&bed.create("v1/nodes", "-", node).await.unwrap());
     let shed = UserInfo::authenticated("system:node:shed", &["system:nodes"]);

@@ -1,5 +1,6 @@
 //! Writes the IngressRoutes of a router, one for each entry point, since each may add middlewares of its own.
 
+use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::labels::{self, Labels, Section};
@@ -8,7 +9,6 @@ use super::proxy::{EntryPoint, Proxy, is_proxy};
 use crate::convert::context::{NamedService, compact};
 use crate::convert::workload::{Draft, draft_of};
 use crate::convert::{names, ports};
-use crate::plan::SERVICE_LABEL;
 
 /// The options of a router that are carried out, besides `tls.domains`.
 const OPTIONS: [&str; 9] = [
@@ -68,7 +68,7 @@ pub(super) fn add(
         return objects;
     };
     for mut object in objects {
-        object["metadata"]["labels"][SERVICE_LABEL] = json!(draft.group.name);
+        object["metadata"]["labels"][keys::COMPOSE_SERVICE] = json!(draft.group.name);
         draft.supporting.push(object);
     }
     draft.urls.extend(urls);

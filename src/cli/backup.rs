@@ -15,8 +15,8 @@ use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
+use sampan_types::backup::ClusterJob;
 use sampan_util::disk;
-use sampan_volumes_backup::repository::config::ClusterJob;
 use sampan_volumes_backup::repository::lineage;
 
 use crate::action::actions;

@@ -13,7 +13,7 @@ use sampan_client::{Client, ObjectKey};
 use sampan_config::Settings;
 use sampan_diagnose::kind::check_name;
 use sampan_duration::Syntax;
-use sampan_volumes::local_storage::inventory::UnusedVolume;
+use sampan_types::inventory::UnusedVolume;
 use sampan_volumes::{claim_name, local_storage};
 use sampan_volumes_backup::operator::{Console as _, Operator, RestoredVolume, Selection};
 use sampan_volumes_backup::relative_path;
@@ -512,7 +512,7 @@ impl Invocation<'_> {
             if let Some((newer, (namespace, name))) =
                 taken.newer_snapshot.as_ref().zip(claim.split_once('/'))
             {
-                let advice = newer.advice(&ObjectKey::new(namespace, name));
+                let advice = newer.advice(namespace, name);
                 print::warn(format_args!("sampan: warning: claim {claim}: {advice}"));
             }
         }

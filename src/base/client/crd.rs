@@ -1,20 +1,47 @@
-//! Defines the CRDs of Sampan's own resources, most of which come with their first object.
+//! Installs the CRDs of Sampan's own resources, most of which come with their first object.
 
 use std::time::Duration;
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_types::crd::CustomResource;
 use serde_json::Value;
 
 use crate::client::target_of;
-use crate::{Client, Error, Patch};
+use crate::{Client, Error, ListParams, Patch, Resource, optional};
 
+/// The name of a [`singleton`].
+pub const SINGLETON: &str = "cluster";
+pub const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Creates or updates a CRD as the client's field manager. RBAC can limit this to one name, unlike [`create`].
-pub async fn apply(client: &Client, crd: Value) -> Result<(), Error> {
-    let target = target_of::<CustomResourceDefinition>(None, crd["metadata"]["name"].as_str());
-    client.patch_raw(&target, &Patch::Apply(crd)).await?;
-    Ok(())
+/// Creates or updates a kind's CRD. RBAC can limit this to one name, unlike [`create`].
+pub async fn define<K: CustomResource>(client: &Client) -> Result<(), Error> {
+    let target = target_of::<CustomResourceDefinition>(None, Some(&K::crd_name()));
+    let client = client.with_field_manager("sampan");
+    client
+        .patch_raw(&target, &Patch::Apply(K::crd()))
+        .await
+        .map(drop)
+}
+
+/// All objects of a kind, and none if its CRD does not exist yet.
+pub async fn list<K: Resource>(client: &Client) -> Result<Vec<K>, Error> {
+    Ok(optional(client.list(None, &ListParams::default()).await)?.unwrap_or_default())
+}
+
+/// The one object of a kind that describes the whole cluster, or an empty one.
+pub async fn singleton<K: Resource + Default>(client: &Client) -> Result<K, Error> {
+    Ok(client.get_opt(None, SINGLETON).await?.unwrap_or_default())
+}
+
+/// Brings the CRD up to date, and then creates the object.
+pub async fn define_and_create<K: CustomResource + Resource>(
+    client: &Client,
+    object: &K,
+) -> Result<K, Error> {
+    define::<K>(client).await?;
+    once_served(ESTABLISH_TIMEOUT, || client.create(object)).await
 }
 
 /// Creates a CRD. Fails with AlreadyExists rather than change one that the user may have installed.
@@ -37,6 +64,50 @@ where
             written => return written,
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Changes the object that `metadata` names, or creates it.
+pub async fn modify<K: CustomResource + Resource + Default + PartialEq>(
+    client: &Client,
+    metadata: ObjectMeta,
+    change: impl FnOnce(&mut K),
+) -> Result<(), Error> {
+    modify_with_definer(client, client, metadata, change).await
+}
+
+/// Like [`modify`], for a `client` that may not create CRDs: `definer` creates the missing one.
+pub async fn modify_with_definer<K: CustomResource + Resource + Default + PartialEq>(
+    client: &Client,
+    definer: &Client,
+    metadata: ObjectMeta,
+    change: impl FnOnce(&mut K),
+) -> Result<(), Error> {
+    let before = client
+        .get_opt::<K>(
+            metadata.namespace.as_deref(),
+            metadata.name.as_deref().unwrap_or_default(),
+        )
+        .await?;
+    let mut after = before.clone().unwrap_or_default();
+    change(&mut after);
+    match before {
+        Some(before) if before == after => Ok(()),
+        Some(_) => client.update(&after).await.map(drop),
+        None => {
+            *after.metadata_mut() = metadata;
+            if optional(client.create(&after).await)?.is_some() {
+                return Ok(());
+            }
+            let timeout = match create(definer, K::crd()).await {
+                Ok(()) => ESTABLISH_TIMEOUT,
+                Err(error) if error.is_already_exists() => Duration::ZERO,
+                Err(error) => return Err(error),
+            };
+            once_served(timeout, || client.create(&after))
+                .await
+                .map(drop)
+        }
     }
 }
 

@@ -13,6 +13,8 @@ use serde_json::json;
 
 use crate::{Error, ListParams, ObjectKey, Patch, Reconciler};
 
+pub use sampan_types::annotation;
+
 /// Without a report the leader does not write the node's EndpointSlices; an older version writes them itself.
 pub fn publishes_own_dns(node: &Node) -> bool {
     annotation(&node.metadata, keys::DNS_ADDRESSES).is_none()
@@ -52,10 +54,6 @@ pub fn addresses(node: &Node) -> Vec<IpAddr> {
         }
     }
     found
-}
-
-pub fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
 /// A port of the node that a Pod has claimed.

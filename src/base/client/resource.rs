@@ -43,9 +43,16 @@ pub trait Resource:
     }
 
     fn to_json(&self) -> serde_json::Result<Value> {
-        serde_json::to_value(self)
+        let mut object = serde_json::to_value(self)?;
+        object["apiVersion"] = Self::API_VERSION.into();
+        object["kind"] = Self::KIND.into();
+        Ok(object)
     }
 }
+
+impl Resource for sampan_types::certificate::ExpiringCertificate {}
+impl Resource for sampan_types::reboot::RebootPlan {}
+impl Resource for sampan_types::replicated::ReplicatedVolume {}
 
 macro_rules! built_in {
     ($($group:ident::$version:ident: $($kind:ident)+;)+) => {$($(

@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
-use sampan_client::{Client, Error, Informers, ListParams, Lister, Recorder, nodes};
+use sampan_client::{Client, Error, Informers, ListParams, Lister, Recorder, crd, nodes};
 use sampan_kubelet::images::protocol::{INVENTORY_PATH, ImageVersion, is_digest_of};
 use sampan_kubelet::pod;
-use sampan_replication::resource::{Phase, ReplicatedVolume};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
 use sampan_scheduler::{Configuration, PlacementHints};
 use sampan_types::keys;
+use sampan_types::replicated::{Phase, ReplicatedVolume};
 use sampan_util::Shutdown;
 
 use crate::kubelets::{self, Kubelets};
@@ -88,7 +88,7 @@ impl Cluster {
     /// The running Pods that have a replicated volume, each with the node that would take over.
     pub(crate) async fn replicated_pods(&self) -> Result<Vec<(MovablePod, String)>, Error> {
         let mut found = Vec::new();
-        for volume in ReplicatedVolume::list(&self.client).await? {
+        for volume in crd::list::<ReplicatedVolume>(&self.client).await? {
             let (Phase::Bound, Some(state), Some((namespace, claim))) = (
                 volume.status.phase,
                 volume.state(),

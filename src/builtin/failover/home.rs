@@ -8,22 +8,16 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use sampan_api::link;
+use sampan_client::crd::modify;
 use sampan_client::{Change, Error, Lister, ObjectKey, Queue, site};
 use sampan_scheduler::home::{HomeWorkload, WorkloadId};
 use sampan_util::Backoff;
 use serde_json::{Value, json};
 
 use crate::controller::Cluster;
-use crate::resources::{CustomResource, modify};
 use crate::workload;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(300));
-
-impl CustomResource for HomeWorkload {
-    fn properties() -> Value {
-        json!({"node": {"type": "string"}})
-    }
-}
 
 pub(crate) async fn run(cluster: &Cluster) {
     let has_sites = |nodes: &Lister<Node>| !remote_nodes(nodes).is_empty();

@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::crd::modify_with_definer;
 use sampan_client::{Client, DeleteOptions, HttpsTransport, ListParams, optional};
 use sampan_cri::import::archive::Archive;
 use sampan_cri::import::oci::Descriptor;
@@ -21,7 +22,7 @@ use sampan_kubelet::images::protocol::{
 use sampan_types::keys;
 
 use crate::kubelets;
-use crate::resources::{ImportedContent, ImportedImage, modify_with_definer};
+use crate::resources::{ImportedContent, ImportedImage};
 
 const COPY_BYTES: usize = 1 << 20;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);

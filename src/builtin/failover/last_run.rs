@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use sampan_client::crd::modify;
 use sampan_client::{Change, Client, Error, ObjectKey, Queue};
 use sampan_util::Backoff;
 
 use crate::controller::Cluster;
-use crate::resources::{ImageRun, WorkloadImage, modify};
+use crate::resources::{ImageRun, WorkloadImage};
 use crate::workload;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(300));

@@ -6,10 +6,9 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use sampan_client::{Client, Error, Resource, crd, optional};
 use sampan_cri::import::{Manifest, oci};
+use sampan_types::crd::{CustomResource, array, map, whole};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An image name that `sampan image import` has bound to its content.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -52,148 +51,42 @@ pub(crate) struct ImageRun {
     pub(crate) started_at: Time,
 }
 
-pub(crate) trait CustomResource: Resource + Default + PartialEq {
-    fn properties() -> Value;
-}
-
-fn object(properties: Value) -> Value {
-    let required = Vec::from_iter(
-        properties
-            .as_object()
-            .into_iter()
-            .flat_map(|all| all.keys()),
-    );
-    json!({"type": "object", "required": required, "properties": properties})
-}
-
-fn map(values: Value) -> Value {
-    json!({"type": "object", "additionalProperties": values})
-}
-
-fn array(items: &Value) -> Value {
-    json!({"type": "array", "items": items})
-}
-
 impl CustomResource for ImportedImage {
-    fn properties() -> Value {
+    fn schema() -> Value {
         let text = json!({"type": "string"});
-        let blob = object(json!({"mediaType": text, "digest": text, "size": {"type": "integer"}}));
-        let manifest = object(
-            json!({"descriptor": blob, "config": blob, "layers": array(&blob), "diffIds": array(&text)}),
+        let blob = whole(json!({"mediaType": text, "digest": text, "size": {"type": "integer"}}));
+        let manifest = whole(
+            json!({"descriptor": blob, "config": blob, "layers": array(blob.clone()), "diffIds": array(text.clone())}),
         );
-        json!({"image": text, "architectures": map(object(json!({"node": text, "manifest": manifest})))})
+        whole(
+            json!({"image": text, "architectures": map(whole(json!({"node": text, "manifest": manifest})))}),
+        )
     }
 }
 
 impl CustomResource for WorkloadImage {
-    fn properties() -> Value {
+    fn schema() -> Value {
         let text = json!({"type": "string"});
         let run =
-            object(json!({"id": text, "startedAt": {"type": "string", "format": "date-time"}}));
-        json!({"lastRuns": map(run), "standbyNodes": array(&text)})
+            whole(json!({"id": text, "startedAt": {"type": "string", "format": "date-time"}}));
+        whole(json!({"lastRuns": map(run), "standbyNodes": array(text.clone())}))
     }
 }
 
-macro_rules! resource {
-    ($type:ident, $plural:literal, $scope:ident) => {
-        impl k8s_openapi::Resource for $type {
-            const API_VERSION: &str = "images.sampan.io/v1";
-            const GROUP: &str = "images.sampan.io";
-            const KIND: &str = stringify!($type);
-            const VERSION: &str = "v1";
-            const URL_PATH_SEGMENT: &str = $plural;
-            type Scope = k8s_openapi::$scope;
-        }
-
-        impl k8s_openapi::Metadata for $type {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
-
-        impl Resource for $type {
-            fn to_json(&self) -> serde_json::Result<Value> {
-                let mut object = serde_json::to_value(self)?;
-                object["apiVersion"] = <Self as k8s_openapi::Resource>::API_VERSION.into();
-                object["kind"] = stringify!($type).into();
-                Ok(object)
-            }
-        }
-    };
-}
-
-resource!(ImportedImage, "importedimages", ClusterResourceScope);
-resource!(WorkloadImage, "workloadimages", NamespaceResourceScope);
-
-/// Changes the object that `metadata` names, or creates it.
-pub(crate) async fn modify<K: CustomResource>(
-    client: &Client,
-    metadata: ObjectMeta,
-    change: impl FnOnce(&mut K),
-) -> Result<(), Error> {
-    modify_with_definer(client, client, metadata, change).await
-}
-
-/// Like [`modify`], for a `client` that may not create CRDs: `definer` creates the missing one.
-pub(crate) async fn modify_with_definer<K: CustomResource>(
-    client: &Client,
-    definer: &Client,
-    metadata: ObjectMeta,
-    change: impl FnOnce(&mut K),
-) -> Result<(), Error> {
-    let before = client
-        .get_opt::<K>(
-            metadata.namespace.as_deref(),
-            metadata.name.as_deref().unwrap_or_default(),
-        )
-        .await?;
-    let mut after = before.clone().unwrap_or_default();
-    change(&mut after);
-    match before {
-        Some(before) if before == after => Ok(()),
-        Some(_) => client.update(&after).await.map(drop),
-        None => {
-            *after.metadata_mut() = metadata;
-            create(client, definer, &after).await
-        }
-    }
-}
-
-async fn create<K: CustomResource>(
-    client: &Client,
-    definer: &Client,
-    new: &K,
-) -> Result<(), Error> {
-    if optional(client.create(new).await)?.is_some() {
-        return Ok(());
-    }
-
-    let schema = json!({"openAPIV3Schema": object(K::properties())});
-    let definition = json!({
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {"name": format!("{}.{}", K::URL_PATH_SEGMENT, K::GROUP)},
-        "spec": {
-            "group": K::GROUP,
-            "scope": if new.metadata().namespace.is_some() { "Namespaced" } else { "Cluster" },
-            "names": {"kind": K::KIND, "plural": K::URL_PATH_SEGMENT},
-            "versions": [{"name": K::VERSION, "served": true, "storage": true, "schema": schema}],
-        },
-    });
-    let timeout = match crd::create(definer, definition).await {
-        Ok(()) => ESTABLISH_TIMEOUT,
-        Err(error) if error.is_already_exists() => Duration::ZERO,
-        Err(error) => return Err(error),
-    };
-    crd::once_served(timeout, || client.create(new)).await?;
-    Ok(())
-}
+sampan_types::custom_resource!(
+    ImportedImage,
+    "images.sampan.io",
+    "importedimages",
+    ClusterResourceScope
+);
+impl Resource for ImportedImage {}
+sampan_types::custom_resource!(
+    WorkloadImage,
+    "images.sampan.io",
+    "workloadimages",
+    NamespaceResourceScope
+);
+impl Resource for WorkloadImage {}
 
 #[cfg(test)]
 mod tests {
@@ -211,6 +104,8 @@ mod tests {
         let record =
             json!({"metadata": {}, "lastRuns": {"r.test/a:1": run}, "standbyNodes": ["n"]});
         assert_eq!(json!(WorkloadImage::deserialize(&record)?), record);
+        assert!(sampan_types::crd::pruned_fields(&import, &ImportedImage::schema()).is_empty());
+        assert!(sampan_types::crd::pruned_fields(&record, &WorkloadImage::schema()).is_empty());
         Ok(())
     }
 }

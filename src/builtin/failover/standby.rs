@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{ContainerImage, Node, Pod};
+use sampan_client::crd::modify;
 use sampan_client::site::{self, Relation};
 use sampan_client::{Change, Error, nodes};
 use sampan_kubelet::images::protocol::{ImageVersion, STANDBY_PATH, StandbyRequest};
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::controller::{Cluster, runs_sampan};
 use crate::plan::{self, MovablePod, NodeImages, Placement, RequiredImage};
-use crate::resources::{WorkloadImage, modify};
+use crate::resources::WorkloadImage;
 use crate::{kubelets, workload};
 
 /// Lets a rollout pull first, and bounds the cost of constant changes.

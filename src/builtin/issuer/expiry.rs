@@ -19,7 +19,7 @@ use sampan_pki::{CertificateInfo, ServerPki};
 use sampan_util::{disk, task};
 use tokio::sync::watch;
 
-use self::notice::{Notice, Notices};
+use self::notice::Notices;
 use crate::ledger::entry;
 use crate::{secrets, short_hash};
 
@@ -55,7 +55,7 @@ impl Reconcile for Monitor {
         for (name, notice) in &stored {
             let is_maintained = notice.source == own || (is_leader && notice.source == CLUSTER);
             if !wanted.contains_key(name)
-                && (is_maintained || (is_leader && notice.has_lapsed(now)))
+                && (is_maintained || (is_leader && notice::has_lapsed(notice, now)))
             {
                 notice::delete(&api.client, name).await?;
             }
@@ -63,7 +63,7 @@ impl Reconcile for Monitor {
         for (name, notice) in &wanted {
             if !stored
                 .get(name)
-                .is_some_and(|old| old.message == notice.message && old.is_recent(now))
+                .is_some_and(|old| old.message == notice.message && notice::is_recent(old, now))
             {
                 notice::store(&api.client, name, notice).await?;
             }
@@ -91,7 +91,7 @@ impl Monitor {
                     "sudo cp NEW.crt {}   # on that server, and its key if that is new too",
                     path.display()
                 );
-                Notice::new(source, &what, &certificate, &command, now)
+                notice::new(source, &what, &certificate, &command, now)
             } else {
                 tracing::warn!(path = %path.display(), "cannot read when the certificate expires");
                 stored.get(&name).cloned()
@@ -165,7 +165,7 @@ pub async fn record_use(
     let is_recorded = notice::list(client)
         .await?
         .get(&name)
-        .is_some_and(|old| old.is_recent(now));
+        .is_some_and(|old| notice::is_recent(old, now));
     match sources::kubeconfig(&name, certificate, address, now) {
         Some(notice) if !is_recorded => notice::store(client, &name, &notice).await,
         _ => Ok(()),

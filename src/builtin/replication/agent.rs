@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use sampan_client::{Client, Informers, ListParams, Lister, ObjectKey, Patch, Recorder};
 use sampan_host::Journal;
+use sampan_types::replicated::{NODE_LABEL_PREFIX, Phase, ReplicatedVolume};
 use sampan_util::{Shutdown, disk};
 use serde_json::json;
 use tokio::sync::watch;
@@ -25,7 +26,6 @@ use tokio::time::timeout;
 use crate::host::progress::Progress;
 use crate::host::{REPLICAS, Slot};
 use crate::protocol::Report;
-use crate::resource::{NODE_LABEL_PREFIX, Phase, ReplicatedVolume};
 use worker::Worker;
 
 /// After this a node goes by its own records. The owner may have promoted the other copy while the node was off.

@@ -1,21 +1,11 @@
 //! Explains a volume's state to its owner. Pure.
 
-use serde::{Deserialize, Serialize};
+use sampan_types::replicated::Health;
 
 use crate::protocol::arbiter::Presence;
 use crate::protocol::{Assignment, Disk, Link, Mode, Replica, Report, State};
 
 const REPLACED: &str = "a comparison found that the copies differ, so a disk may be failing, and the standby was built anew; check the app's data, then promote this copy to accept it, or restore a snapshot";
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Health {
-    #[default]
-    Creating,
-    Healthy,
-    /// Pods can use the volume, but something needs attention: usually there is only one current copy.
-    Degraded,
-    Unavailable,
-}
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Assessment {

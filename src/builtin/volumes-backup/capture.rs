@@ -10,8 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_pki::files::create_private_dir;
+use sampan_types::backup::{Consistency, NewerSnapshot};
+use sampan_types::inventory::DirectoryPosition;
 use sampan_util::disk;
-use sampan_volumes::position::DirectoryPosition;
 
 use super::freezer::{Frozen, PodCgroup, Writers};
 use super::stage::entry::{Activity, unless_gone};
@@ -22,10 +23,9 @@ use crate::local_storage::claim::ClaimTemplate;
 use crate::node::position::record;
 use crate::plan::source::Copies;
 use crate::plan::{history, order};
-use crate::repository::config::NewerSnapshot;
 use crate::repository::receipt;
 use crate::repository::restic::{self, Call, Restic};
-use crate::repository::snapshot::{Consistency, Order, Snapshot};
+use crate::repository::snapshot::{Order, Snapshot};
 use crate::static_volume::excludes::Excludes;
 
 /// In the agent directory: a file for each run whose snapshots may claim a consistency that was not verified.

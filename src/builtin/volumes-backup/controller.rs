@@ -14,10 +14,12 @@ use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
 use sampan_config::Settings;
-use sampan_kubelet::volumes::hold::{RECOVER_IN_USE, RECOVER_LATEST as LATEST};
 use sampan_kubelet::volumes::path_hold;
 use sampan_ops::data_dir::RECOVERY_FILE;
 use sampan_store::Store;
+use sampan_types::backup::{
+    NAME, Policy, RECOVER_IN_USE, RECOVER_LATEST as LATEST, SET_UP, Status,
+};
 use sampan_types::keys;
 use sampan_util::clock::STEPS;
 use sampan_util::{Backoff, Shutdown, disk};
@@ -29,8 +31,8 @@ use super::task::{self, Action, Outcome, Task};
 use super::{Volume, annotate, group_of, names, outage, record, record_at};
 use crate::plan::restore;
 use crate::repository::cluster::Recovery;
-use crate::repository::config::{Config, Policy, SET_UP, Status};
-use crate::repository::{NAME, NAMESPACE, lineage, setup};
+use crate::repository::config::Config;
+use crate::repository::{NAMESPACE, lineage, setup};
 
 /// The newest format of [`RECOVERY_FILE`].
 const RECOVERY_FORMAT: u64 = 1;
@@ -556,7 +558,7 @@ fn problems(
             status
                 .newer_snapshot
                 .filter(|_| is_wanted)
-                .map(|newer| newer.advice(&volume.claim)),
+                .map(|newer| newer.advice(&volume.claim.namespace, &volume.claim.name)),
         ),
         (
             reason,

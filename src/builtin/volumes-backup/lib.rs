@@ -6,7 +6,6 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-pub mod app;
 mod capture;
 pub mod controller;
 pub mod coverage;
@@ -34,16 +33,17 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, optional};
 use sampan_ops::data_dir::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+use sampan_types::backup::Status;
+use sampan_types::inventory::DirectoryPosition;
 use sampan_types::keys::{self, BACKUP_STATUS};
-use sampan_volumes::position::{self, DirectoryPosition};
 use sampan_volumes::{
-    REPLACED, claim_name, claim_of, claims_in_use, deadline, has_controller, local_storage, sharing,
+    REPLACED, claim_name, claim_of, claims_in_use, deadline, has_controller, local_storage,
+    position, sharing,
 };
 use sampan_volumes_replicated as replicated;
 use serde_json::{Value, json};
 
 use crate::local_storage::is_ours;
-use crate::repository::config::Status;
 use task::{Captured, Outcome};
 
 pub use fetch::relative_path;

@@ -1,11 +1,11 @@
 //! The metrics of backups, which the leading server exports.
 
 use parking_lot::Mutex;
+use sampan_types::backup::{ClusterJob, Consistency, Status};
 use sampan_util::metrics::family::{Family, escape};
 
 use super::Volume;
-use crate::repository::config::{ClusterJob, Config, Status};
-use crate::repository::snapshot::Consistency;
+use crate::repository::config::Config;
 
 type Gauge = (&'static str, &'static str, fn(&Status) -> i64);
 

@@ -26,11 +26,11 @@ use k8s_openapi::api::core::v1::Secret;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sampan_client::{Client, optional};
 use sampan_config::settings::S3;
-pub use sampan_volumes::SYSTEM_NAMESPACE as NAMESPACE;
+use sampan_types::backup::NAME;
 use serde::{Deserialize, Serialize};
 
-/// Of the ConfigMap, and of the Secret that nodes read.
-pub const NAME: &str = "sampan-backup";
+pub use sampan_volumes::SYSTEM_NAMESPACE as NAMESPACE;
+
 /// The Secret with the owner's password.
 const PASSWORD_SECRET: &str = "sampan-backup-password";
 /// The variables that restic reads for S3.

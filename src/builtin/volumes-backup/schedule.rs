@@ -5,12 +5,9 @@ use k8s_openapi::jiff::tz::TimeZone;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_api::cron::Schedule;
 use sampan_client::nodes::annotation;
-use sampan_duration::Syntax;
+use sampan_types::backup::{ClusterJob, Status};
 use sampan_types::keys;
 
-use crate::repository::config::{ClusterJob, Status};
-
-const MIN_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 /// After the first and second failure in a row, whose cause is often brief, such as a node that is still starting.
 const EARLY_RETRY: SignedDuration = SignedDuration::from_mins(1);
 /// After further failures, and before a new volume's first backup.
@@ -36,19 +33,16 @@ impl Frequency {
                 )),
             )
         };
-        match value(keys::BACKUP).as_deref() {
-            Some("false" | "no" | "off" | "0") => return (Self::Never, None),
+        match value(keys::BACKUP).as_deref().map(sampan_types::switch) {
+            Some(Some(false)) => return (Self::Never, None),
             None if is_ephemeral(claim) => return (Self::Never, None),
-            None | Some("true" | "yes" | "on" | "1") => {}
-            Some(_) => return invalid(keys::BACKUP, "true or false"),
+            None | Some(Some(true)) => {}
+            Some(None) => return invalid(keys::BACKUP, "true or false"),
         }
         let Some(text) = value(keys::BACKUP_INTERVAL) else {
             return (Self::OnSchedule, None);
         };
-        let interval = sampan_duration::parse(&text, Syntax::Extended)
-            .ok()
-            .and_then(|interval| interval.try_into().ok());
-        match interval.filter(|interval| *interval >= MIN_INTERVAL) {
+        match sampan_types::backup::interval(&text) {
             Some(interval) => (Self::Every(interval), None),
             None => invalid(
                 keys::BACKUP_INTERVAL,

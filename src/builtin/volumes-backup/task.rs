@@ -7,14 +7,14 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch, optional};
+use sampan_types::backup::NewerSnapshot;
+use sampan_types::inventory::DirectoryPosition;
 use sampan_types::keys::{self, VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
-use sampan_volumes::position::DirectoryPosition;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::local_storage::trash::TrashedVolume;
 use crate::overlap::Overlap;
-use crate::repository::config::NewerSnapshot;
 use crate::repository::control::Progress;
 use crate::repository::snapshot::Snapshot;
 use crate::update::history::{ImageHistory, Update};

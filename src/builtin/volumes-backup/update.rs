@@ -17,10 +17,10 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::nodes::annotation;
 use sampan_client::{ObjectKey, Recorder};
+use sampan_types::backup::Policy;
 use sampan_types::keys;
 
 use crate::Volume;
-use crate::repository::config::Policy;
 use crate::repository::snapshot::Snapshot;
 use crate::schedule::Frequency;
 
@@ -57,8 +57,7 @@ impl RetentionClass {
 
 pub(crate) fn has_opted_out(claim: &PersistentVolumeClaim) -> bool {
     let value = annotation(&claim.metadata, keys::BACKUP_BEFORE_UPDATES).unwrap_or_default();
-    ["false", "no", "off", "0"].contains(&value.trim().to_ascii_lowercase().as_str())
-        || Frequency::of(claim).0 == Frequency::Never
+    sampan_types::switch(value) == Some(false) || Frequency::of(claim).0 == Frequency::Never
 }
 
 /// Records the event on a claim by which `sampan status` shows an update without a snapshot.

@@ -3,10 +3,9 @@
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::annotation;
 use sampan_kubelet::pod;
-use sampan_replication::health::Health;
 use sampan_replication::protocol::arbiter::Presence;
-use sampan_replication::resource::ReplicatedVolume;
 use sampan_types::keys;
+use sampan_types::replicated::{Health, ReplicatedVolume};
 use sampan_volumes::sharing::is_shared;
 
 use super::Lag;

@@ -9,7 +9,7 @@ use sampan_client::ObjectKey;
 use sampan_client::nodes::{annotation, is_ready};
 use sampan_kubelet::pod;
 use sampan_replication::protocol::arbiter::Presence;
-use sampan_replication::resource::{Phase, ReplicatedVolume};
+use sampan_types::replicated::{Phase, ReplicatedVolume};
 use sampan_volumes::local_storage::volume_name;
 use sampan_volumes::{claim_name, claims_in_use, has_controller};
 

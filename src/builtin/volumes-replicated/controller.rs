@@ -12,15 +12,16 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_addons::warnings::Warnings;
 use sampan_client::{
-    Client, DeleteOptions, Error, ListParams, ObjectKey, Reconcile, Reconciler, Recorder, optional,
+    Client, DeleteOptions, Error, ListParams, ObjectKey, Reconcile, Reconciler, Recorder, crd,
+    optional,
 };
-use sampan_replication::health::{self, Handover, Health};
+use sampan_replication::health::{self, Handover};
 use sampan_replication::host::port;
 use sampan_replication::protocol::Mode;
-use sampan_replication::protocol::arbiter::{self, Decision, Move, has_quorum_without};
-use sampan_replication::resource::{CRD_NAME, Phase, ReplicatedVolume, Spec};
+use sampan_replication::protocol::arbiter::{self, Move, has_quorum_without};
 use sampan_store::Store;
 use sampan_types::keys;
+use sampan_types::replicated::{CRD_NAME, Decision, Health, Phase, ReplicatedVolume, Spec};
 use sampan_util::Shutdown;
 use sampan_volumes::local_storage::{self, awaited_provisioner, volume_name};
 use sampan_volumes::{claim_name, claims_in_use};
@@ -155,7 +156,7 @@ impl Controller {
             .get_bytes(&ObjectKey::new("", CRD_NAME))
         {
             if ReplicatedVolume::is_outdated_definition(&crd) {
-                ReplicatedVolume::define(&api.client).await?;
+                crd::define::<ReplicatedVolume>(&api.client).await?;
             }
             api.follow::<ReplicatedVolume>(|_| true).await;
         } else if !claims.iter().any(|claim| is_waiting(claim)) {
@@ -176,7 +177,7 @@ impl Controller {
                 .await
                 .list(None),
             // Deletions depend on these two, so they are not read from a cache.
-            volumes: ReplicatedVolume::list(&api.client).await?,
+            volumes: crd::list::<ReplicatedVolume>(&api.client).await?,
             persistent_volumes: api.client.list(None, &ListParams::default()).await?,
             voters: (self.datastore.voters)(),
         }))
@@ -234,9 +235,10 @@ impl Controller {
             storage_class,
             ..Spec::default()
         };
-        new_volume(claim.metadata.uid.as_deref().unwrap_or_default(), spec)
-            .create(client)
+        let volume = new_volume(claim.metadata.uid.as_deref().unwrap_or_default(), spec);
+        crd::define_and_create(client, &volume)
             .await
+            .map(drop)
             .inspect_err(|error| {
                 self.warnings
                     .raise(claim, "ProvisioningFailed", error.to_string())

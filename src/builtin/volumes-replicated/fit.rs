@@ -5,11 +5,11 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use sampan_client::nodes::annotation;
 use sampan_kubelet::pod;
-use sampan_replication::resource::ReplicatedVolume;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
 use sampan_types::keys;
+use sampan_types::replicated::ReplicatedVolume;
 use sampan_volumes::local_storage::is_ours;
 use sampan_volumes::{claim_name, claim_of, claims_in_use, static_volume};
 

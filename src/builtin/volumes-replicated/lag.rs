@@ -1,6 +1,6 @@
 //! How far one node's copy of a replicated volume is behind. Pure.
 
-use sampan_replication::resource::ReplicatedVolume;
+use sampan_types::replicated::ReplicatedVolume;
 
 /// What the copy on a node lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,8 +22,8 @@ use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, DeleteOptions, Error};
 use sampan_replication::host::{data_path, volume_at};
-use sampan_replication::resource::{NAME_PREFIX, NODE_LABEL_PREFIX, ReplicatedVolume, Spec};
 use sampan_types::keys;
+use sampan_types::replicated::{NAME_PREFIX, NODE_LABEL_PREFIX, ReplicatedVolume, Spec};
 use sampan_volumes::local_storage::PROVISIONED_BY;
 use serde_json::json;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use sampan_replication::resource::{MAX_BYTES, MIN_BYTES, Phase, ReplicatedVolume};
+use sampan_types::replicated::{MAX_BYTES, MIN_BYTES, Phase, ReplicatedVolume};
 use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes::local_storage::node::skips_trash;
 use sampan_volumes::local_storage::{is_reclaimed, trash};

@@ -5,8 +5,8 @@ use sampan_client::nodes::annotation;
 use sampan_kubelet::pod;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Move, Presence, has_quorum_without};
-use sampan_replication::resource::{MAX_VOLUMES, Phase, ReplicatedVolume};
 use sampan_types::keys;
+use sampan_types::replicated::{MAX_VOLUMES, Phase, ReplicatedVolume};
 use sampan_volumes::local_storage::SELECTED_NODE;
 
 use super::cluster::{Cluster, is_left_behind, node_of};

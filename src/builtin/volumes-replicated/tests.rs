@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use sampan_replication::health::Health;
 use sampan_replication::protocol::State;
-use sampan_replication::protocol::arbiter::{Decision, Move};
-use sampan_replication::resource::{Phase, Spec};
+use sampan_replication::protocol::arbiter::Move;
 use sampan_types::keys;
+use sampan_types::replicated::{Decision, Health, Phase, Spec};
 use serde_json::{Value, from_value, json};
 
 use super::cluster::Cluster;

@@ -37,8 +37,7 @@ pub fn claim_name(claim: &ObjectKey) -> String {
 
 /// Whether an annotation that opts in to something is set.
 pub fn is_enabled(metadata: &ObjectMeta, key: &str) -> bool {
-    let value = annotation(metadata, key).unwrap_or_default();
-    ["true", "yes", "on", "1"].contains(&value.trim().to_ascii_lowercase().as_str())
+    annotation(metadata, key).and_then(sampan_types::switch) == Some(true)
 }
 
 /// The claims of a Pod that has not ended.

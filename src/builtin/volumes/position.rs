@@ -11,24 +11,13 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+use sampan_types::inventory::DirectoryPosition;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 const FORMAT: u64 = 1;
 /// Covers the UID in the name of a provisioned directory, and fits into a file name in any script.
 const MAX_NAME_CHARS: usize = 60;
-
-/// The last point of a cluster's history that a directory has seen: its last backup, or the restore that filled it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DirectoryPosition {
-    /// The cluster's lineage at that point.
-    pub lineage: String,
-    /// The directory supersedes the snapshots of that lineage up to this sequence number.
-    pub sequence: u64,
-    /// The run of a snapshot that the directory was found to be behind. Empty once the owner has chosen between them.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub behind: String,
-}
 
 #[derive(Serialize, Deserialize)]
 struct Record {

@@ -2,7 +2,8 @@
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use sampan_config::Settings;
-use sampan_volumes_backup::repository::config::{ClusterJob, Config};
+use sampan_types::backup::ClusterJob;
+use sampan_volumes_backup::repository::config::Config;
 use sampan_volumes_backup::repository::control::Control;
 use sampan_volumes_backup::repository::offsite;
 use sampan_volumes_backup::repository::restic::Restic;

@@ -10,15 +10,16 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_duration::Syntax;
 use sampan_ops::backup::Capture;
+use sampan_types::backup::{ClusterJob, Policy};
 use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::operator::Operator;
-use sampan_volumes_backup::repository::config::{ClusterJob, Config, Policy};
+use sampan_volumes_backup::repository::config::Config;
 use sampan_volumes_backup::repository::control::Control;
-use sampan_volumes_backup::repository::maintenance::CheckScope;
+use sampan_volumes_backup::repository::maintenance::{self, CheckScope};
 use sampan_volumes_backup::repository::restic::{self, Restic};
 use sampan_volumes_backup::repository::snapshot::CLUSTER;
 use sampan_volumes_backup::repository::{
-    Repository, cluster, if_set_up, maintenance, offsite, owner_password, setup,
+    Repository, cluster, if_set_up, offsite, owner_password, setup,
 };
 
 use super::{Action, first_line, path_argument, relative, size};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::{Arg, ArgGroup, ArgMatches, Command};
 use jiff::civil::Time;
-use sampan_client::Client;
+use sampan_client::{Client, crd};
 use sampan_duration::Syntax;
 use sampan_ops::reboot::command::{self, Request};
-use sampan_ops::reboot::resource::RebootPlan;
-use sampan_ops::reboot::window::{DAYS, Window};
+use sampan_types::reboot::RebootPlan;
+use sampan_types::reboot::window::{DAYS, Window};
 
 use super::{Action, NAME, flag};
 use crate::connection::{self, SERVER_OPTIONS};
@@ -135,7 +135,7 @@ pub(super) async fn window(matches: &ArgMatches) -> anyhow::Result<()> {
         command::set_window(&client, None).await?;
     }
 
-    match RebootPlan::read(&client).await?.window {
+    match crd::singleton::<RebootPlan>(&client).await?.window {
         Some(window) => say(format_args!("reboot window: {window}")),
         None => say("reboot window: off"),
     }

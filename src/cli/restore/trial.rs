@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use sampan_ops::backup::Restore;
-use sampan_ops::trial::{self, TrialClaim, TrialRecord, TrialResult, WAY_OUT};
+use sampan_ops::trial::{self, TrialClaim, TrialRecord, WAY_OUT};
+use sampan_types::backup::TrialResult;
 use sampan_volumes_backup::operator::trial::{self as volumes, SavedClaim, VolumeTrial};
 
 use super::Remote;

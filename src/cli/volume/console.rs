@@ -4,9 +4,10 @@ use std::io::{IsTerminal as _, Write as _};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use sampan_types::backup::Consistency;
 use sampan_volumes_backup::operator::Console;
 use sampan_volumes_backup::repository::control::Progress;
-use sampan_volumes_backup::repository::snapshot::{Consistency, Snapshot};
+use sampan_volumes_backup::repository::snapshot::Snapshot;
 
 use crate::backup::{relative, size};
 use crate::print;

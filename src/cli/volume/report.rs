@@ -1,12 +1,13 @@
 //! How volumes and their backups are shown.
 
 use jiff::Timestamp;
-use sampan_volumes::local_storage::inventory::UnusedVolume;
+use sampan_types::backup::{ClusterJob, Consistency, Status};
+use sampan_types::inventory::UnusedVolume;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::operator::RestoredVolume;
-use sampan_volumes_backup::repository::config::{ClusterJob, Config, Status};
-use sampan_volumes_backup::repository::snapshot::{Consistency, Snapshot};
+use sampan_volumes_backup::repository::config::Config;
+use sampan_volumes_backup::repository::snapshot::Snapshot;
 use sampan_volumes_backup::schedule::Frequency;
 use serde_json::{Value, json};
 
@@ -37,8 +38,14 @@ fn state(volume: &Volume, frequency: Frequency) -> String {
         .newer_snapshot
         .filter(|_| frequency != Frequency::Never)
     {
-        Some(newer) if text == "ok" => format!("BEHIND: {}", newer.advice(&volume.claim)),
-        Some(newer) => format!("{text}; BEHIND: {}", newer.advice(&volume.claim)),
+        Some(newer) if text == "ok" => format!(
+            "BEHIND: {}",
+            newer.advice(&volume.claim.namespace, &volume.claim.name)
+        ),
+        Some(newer) => format!(
+            "{text}; BEHIND: {}",
+            newer.advice(&volume.claim.namespace, &volume.claim.name)
+        ),
         None => text,
     };
     text.replace(char::is_control, " ")

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::{Client, ListParams, Resource};
+use sampan_types::crd::{CustomResource, whole};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -116,33 +117,17 @@ impl HomeWorkload {
     }
 }
 
-impl k8s_openapi::Resource for HomeWorkload {
-    const API_VERSION: &str = "scheduling.sampan.io/v1";
-    const GROUP: &str = "scheduling.sampan.io";
-    const KIND: &str = "HomeWorkload";
-    const VERSION: &str = "v1";
-    const URL_PATH_SEGMENT: &str = "homeworkloads";
-    type Scope = k8s_openapi::NamespaceResourceScope;
-}
+sampan_types::custom_resource!(
+    HomeWorkload,
+    "scheduling.sampan.io",
+    "homeworkloads",
+    NamespaceResourceScope
+);
+impl Resource for HomeWorkload {}
 
-impl k8s_openapi::Metadata for HomeWorkload {
-    type Ty = ObjectMeta;
-
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
-}
-
-impl Resource for HomeWorkload {
-    fn to_json(&self) -> serde_json::Result<Value> {
-        let mut object = serde_json::to_value(self)?;
-        object["apiVersion"] = <Self as k8s_openapi::Resource>::API_VERSION.into();
-        object["kind"] = <Self as k8s_openapi::Resource>::KIND.into();
-        Ok(object)
+impl CustomResource for HomeWorkload {
+    fn schema() -> Value {
+        whole(serde_json::json!({"node": {"type": "string"}}))
     }
 }
 

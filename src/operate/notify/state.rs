@@ -3,56 +3,60 @@
 
 use std::time::Duration;
 
-use sampan_api::{GroupVersionResource, Reason, Status, Target};
+use k8s_openapi::Resource as _;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_api::{Reason, Status};
+use sampan_client::client::target_of;
 use sampan_client::{Client, Error, crd, optional};
-use serde::Deserialize as _;
+use sampan_types::crd::{CustomResource, array, map, object};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::ledger::Ledger;
 
-pub(crate) const GROUP: &str = "notify.sampan.io";
-pub(crate) const PLURAL: &str = "notificationstates";
+pub(crate) const GROUP: &str = NotificationState::GROUP;
+pub(crate) const PLURAL: &str = NotificationState::URL_PATH_SEGMENT;
 pub(crate) const NAME: &str = "cluster";
-const KIND: &str = "NotificationState";
-const VERSION: &str = "v1";
 const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(4);
 
-fn target(name: Option<&str>) -> Target {
-    Target {
-        resource: GroupVersionResource {
-            group: GROUP.into(),
-            version: VERSION.into(),
-            resource: PLURAL.into(),
-        },
-        namespace: None,
-        name: name.map(str::to_owned),
-        subresource: None,
-    }
+/// The status stays JSON, so that an invalid one can be replaced.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct NotificationState {
+    metadata: ObjectMeta,
+    status: Value,
 }
 
-fn schema() -> Value {
-    let object = |properties: Value| json!({"type": "object", "properties": properties});
-    let map = |values: Value| json!({"type": "object", "additionalProperties": values});
-    let array = |items: Value| json!({"type": "array", "items": items});
-    let text = json!({"type": "string"});
-    let number = json!({"type": "integer", "minimum": 0, "maximum": 1_i64 << 40});
-    let flag = json!({"type": "boolean"});
-    let texts = array(text.clone());
+sampan_types::custom_resource!(
+    NotificationState,
+    "notify.sampan.io",
+    "notificationstates",
+    ClusterResourceScope
+);
+impl sampan_client::Resource for NotificationState {}
 
-    let summary = object(json!({
-        "key": text, "critical": flag, "cause": text, "app": text, "affects": texts, "affectsMore": number,
-        "since": {"type": "integer"}, "next": text, "effect": text, "isSymptom": flag, "log": texts,
-    }));
-    let tracked = json!({"firstSeen": number, "absentSince": number, "relapses": number, "announced": summary, "targets": texts});
-    object(json!({"status": object(json!({
-        "problems": map(object(tracked)),
-        "resolved": map(object(json!({"at": number, "relapses": number}))),
-        "outbox": array(object(json!({"problem": summary, "resolvedAt": number, "outcome": text, "isUpdate": flag, "targets": texts}))),
-        "lastAnnouncedAt": number,
-        "hasLogLines": flag,
-        "failures": map(text.clone()),
-        "lastingFailures": map(text),
-    }))}))
+impl CustomResource for NotificationState {
+    fn schema() -> Value {
+        let text = json!({"type": "string"});
+        let number = json!({"type": "integer", "minimum": 0, "maximum": 1_i64 << 40});
+        let flag = json!({"type": "boolean"});
+        let texts = array(text.clone());
+
+        let summary = object(json!({
+            "key": text, "critical": flag, "cause": text, "app": text, "affects": texts, "affectsMore": number,
+            "since": {"type": "integer"}, "next": text, "effect": text, "isSymptom": flag, "log": texts,
+        }));
+        let tracked = json!({"firstSeen": number, "absentSince": number, "relapses": number, "announced": summary, "targets": texts});
+        object(json!({"status": object(json!({
+            "problems": map(object(tracked)),
+            "resolved": map(object(json!({"at": number, "relapses": number}))),
+            "outbox": array(object(json!({"problem": summary, "resolvedAt": number, "outcome": text, "isUpdate": flag, "targets": texts}))),
+            "lastAnnouncedAt": number,
+            "hasLogLines": flag,
+            "failures": map(text.clone()),
+            "lastingFailures": map(text),
+        }))}))
+    }
 }
 
 /// Reads the `status` of an object.
@@ -62,7 +66,7 @@ pub(crate) fn decode(object: &[u8]) -> Option<Ledger> {
 }
 
 pub async fn load(client: &Client) -> Result<Ledger, Error> {
-    match client.get_raw(&target(Some(NAME))).await {
+    match client.get_raw(&target_of::<NotificationState>(None, Some(NAME))).await {
         Err(error) if error.is_not_found() => Ok(Ledger::default()),
         found => Ok(decode(&found?).unwrap_or_else(|| {
             tracing::warn!("the stored state of notifications is invalid; open problems will be announced again");
@@ -75,47 +79,24 @@ pub(crate) async fn save(client: &Client, ledger: &Ledger) -> Result<(), Error> 
     if optional(write(client, ledger).await)?.is_some() {
         return Ok(());
     }
-    define(client).await?;
+    crd::define::<NotificationState>(client).await?;
     crd::once_served(ESTABLISH_TIMEOUT, || write(client, ledger)).await
 }
 
 /// Fails with NotFound without the CRD, and also with that of an older release, which drops the fields that it lacks.
 async fn write(client: &Client, ledger: &Ledger) -> Result<(), Error> {
-    let own = target(Some(NAME));
-    let written = match optional(client.get_raw(&own).await)? {
-        None => {
-            let object = json!({"apiVersion": format!("{GROUP}/{VERSION}"), "kind": KIND, "metadata": {"name": NAME}, "status": ledger});
-            client.create_raw(&target(None), object).await
-        }
-        Some(found) => {
-            let object = serde_json::from_slice::<Value>(&found);
-            let mut object = object.map_err(|error| Error::Malformed(error.to_string()))?;
-            object["status"] = json!(ledger);
-            client.update_raw(&own, object).await
-        }
+    let mut state: NotificationState = crd::singleton(client).await?;
+    state.status = json!(ledger);
+    let written = match state.metadata.name.replace(NAME.to_owned()) {
+        None => client.create(&state).await?,
+        Some(_) => client.update(&state).await?,
     };
     // Compared as JSON, since a ledger also has fields that are never stored.
-    if json!(decode(&written?)) == json!(ledger) {
+    if json!(Ledger::deserialize(&written.status).ok()) == json!(ledger) {
         return Ok(());
     }
     let message = format!("the CRD {PLURAL}.{GROUP} does not take the state");
     Err(Status::new(Reason::NotFound, message).into())
-}
-
-async fn define(client: &Client) -> Result<(), Error> {
-    let name = format!("{PLURAL}.{GROUP}");
-    let definition = json!({
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {"name": name},
-        "spec": {
-            "group": GROUP,
-            "scope": "Cluster",
-            "names": {"kind": KIND, "plural": PLURAL},
-            "versions": [{"name": VERSION, "served": true, "storage": true, "schema": {"openAPIV3Schema": schema()}}],
-        },
-    });
-    crd::apply(&client.with_field_manager("notify"), definition).await
 }
 
 #[cfg(test)]
@@ -147,7 +128,7 @@ mod tests {
         }});
         let ledger = decode(object.to_string().as_bytes()).unwrap();
         assert_eq!(json!(ledger), object["status"]);
-        assert_described(&object, &schema());
+        assert_described(&object, &NotificationState::schema());
     }
 
     #[test]
@@ -160,6 +141,6 @@ mod tests {
         }});
         let ledger = decode(object.to_string().as_bytes()).unwrap();
         assert_eq!(json!(ledger), object["status"]);
-        assert_described(&object, &schema());
+        assert_described(&object, &NotificationState::schema());
     }
 }

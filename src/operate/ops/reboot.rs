@@ -1,6 +1,6 @@
-//! `sampan node reboot` and the weekly [`window`].
+//! `sampan node reboot` and the weekly window.
 //!
-//! A [`command`] only writes the [`resource`]. The leader's [`controller`] takes one machine at a time through the `steps`, so a
+//! A [`command`] only writes the `RebootPlan`. The leader's [`controller`] takes one machine at a time through the `steps`, so a
 //! run survives the reboot of any server. Each node's [`worker`] carries out the [`order`] of a step, and runs the upgrade's health
 //! gate.
 
@@ -10,9 +10,7 @@ pub mod controller;
 mod drain;
 pub mod host;
 pub mod order;
-pub mod resource;
 mod steps;
 #[cfg(test)]
 mod tests;
-pub mod window;
 pub mod worker;

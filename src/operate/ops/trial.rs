@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use sampan_config::{Role, Settings, Sources};
 use sampan_pki::files::write_atomic;
+use sampan_types::backup::TrialResult;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
@@ -90,26 +91,6 @@ pub struct TrialClaim {
     /// `NAMESPACE/NAME`.
     pub claim: String,
     pub result: TrialResult,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", tag = "state")]
-pub enum TrialResult {
-    Pending,
-    Restored {
-        snapshot: String,
-        path: PathBuf,
-    },
-    /// Read to its end and not stored, because this machine has no space for it.
-    Verified {
-        snapshot: String,
-    },
-    Skipped {
-        reason: String,
-    },
-    Failed {
-        error: String,
-    },
 }
 
 impl TrialRecord {

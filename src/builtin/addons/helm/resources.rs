@@ -6,6 +6,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams, Patch, Reconciler, Resource, crd};
+use sampan_types::crd::{CustomResource, array, object, open};
 use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -85,35 +86,20 @@ pub(super) struct ChartStatus {
     pub(super) running: bool,
 }
 
-macro_rules! resource {
-    ($type:ident, $plural:literal) => {
-        impl k8s_openapi::Resource for $type {
-            const API_VERSION: &str = "helm.cattle.io/v1";
-            const GROUP: &str = "helm.cattle.io";
-            const KIND: &str = stringify!($type);
-            const VERSION: &str = "v1";
-            const URL_PATH_SEGMENT: &str = $plural;
-            type Scope = k8s_openapi::NamespaceResourceScope;
-        }
-
-        impl sampan_client::Resource for $type {}
-
-        impl k8s_openapi::Metadata for $type {
-            type Ty = ObjectMeta;
-
-            fn metadata(&self) -> &ObjectMeta {
-                &self.metadata
-            }
-
-            fn metadata_mut(&mut self) -> &mut ObjectMeta {
-                &mut self.metadata
-            }
-        }
-    };
-}
-
-resource!(HelmChart, "helmcharts");
-resource!(HelmChartConfig, "helmchartconfigs");
+sampan_types::custom_resource!(
+    HelmChart,
+    "helm.cattle.io",
+    "helmcharts",
+    NamespaceResourceScope
+);
+impl Resource for HelmChart {}
+sampan_types::custom_resource!(
+    HelmChartConfig,
+    "helm.cattle.io",
+    "helmchartconfigs",
+    NamespaceResourceScope
+);
+impl Resource for HelmChartConfig {}
 
 impl HelmChart {
     /// Also the name of the release.
@@ -157,79 +143,82 @@ impl HelmChart {
     }
 }
 
-/// Creates the CRDs that do not exist.
-pub async fn ensure_definitions(client: &Client) -> Result<(), Error> {
-    let (text, open) = (
-        json!({"type": "string"}),
-        json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
-    );
-    let reference = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"name": text, "keys": {"type": "array", "items": text}}});
-    let values = json!({"values": open, "valuesContent": text, "valuesSecrets": {"type": "array", "items": reference}});
-    let mut chart = values.clone();
-    for (schema, fields) in [
-        (
-            &text,
-            "chart chartContent repo repoCA version targetNamespace timeout",
-        ),
-        (
-            &json!({"type": "boolean"}),
-            "createNamespace takeOwnership insecureSkipTLSVerify plainHTTP authPassCredentials",
-        ),
-        (&reference, "authSecret dockerRegistrySecret"),
-        (&open, "set"),
-    ] {
-        fields
-            .split(' ')
-            .for_each(|field| chart[field] = schema.clone());
-    }
-    let columns = [
-        ("Chart", ".spec.chart"),
-        ("Version", ".spec.version"),
-        ("TargetNamespace", ".spec.targetNamespace"),
-        ("Status", ".status.conditions[0].reason"),
-    ];
-    ensure::<HelmChart>(client, "hc", chart, &columns).await?;
-    ensure::<HelmChartConfig>(client, "hcc", values, &[]).await
+/// Further fields are stored as they are; `options` reads them.
+fn open_with(properties: Value) -> Value {
+    let mut schema = open();
+    schema["properties"] = properties;
+    schema
 }
 
-/// Further fields are stored as they are; `options` reads them.
-async fn ensure<K: Resource>(
-    client: &Client,
-    short_name: &str,
-    spec: Value,
-    columns: &[(&str, &str)],
-) -> Result<(), Error> {
-    let name = format!("{}.{}", K::URL_PATH_SEGMENT, K::GROUP);
+fn reference_schema() -> Value {
+    let text = json!({"type": "string"});
+    open_with(json!({"name": text, "keys": array(text.clone())}))
+}
+
+impl CustomResource for HelmChartConfig {
+    const SHORT_NAMES: &[&str] = &["hcc"];
+
+    fn schema() -> Value {
+        let values = json!({"values": open(), "valuesContent": {"type": "string"}, "valuesSecrets": array(reference_schema())});
+        object(json!({"spec": open_with(values), "status": open()}))
+    }
+}
+
+impl CustomResource for HelmChart {
+    const SHORT_NAMES: &[&str] = &["hc"];
+    const COLUMNS: &[(&str, &str, u8)] = &[
+        ("Chart", ".spec.chart", 0),
+        ("Version", ".spec.version", 0),
+        ("TargetNamespace", ".spec.targetNamespace", 0),
+        ("Status", ".status.conditions[0].reason", 0),
+    ];
+
+    fn schema() -> Value {
+        let mut chart = HelmChartConfig::schema();
+        for (schema, fields) in [
+            (
+                json!({"type": "string"}),
+                "chart chartContent repo repoCA version targetNamespace timeout",
+            ),
+            (
+                json!({"type": "boolean"}),
+                "createNamespace takeOwnership insecureSkipTLSVerify plainHTTP authPassCredentials",
+            ),
+            (reference_schema(), "authSecret dockerRegistrySecret"),
+            (open(), "set"),
+        ] {
+            for field in fields.split(' ') {
+                chart["properties"]["spec"]["properties"][field] = schema.clone();
+            }
+        }
+        chart
+    }
+}
+
+/// Creates the CRDs that do not exist.
+pub async fn ensure_definitions(client: &Client) -> Result<(), Error> {
+    ensure::<HelmChart>(client).await?;
+    ensure::<HelmChartConfig>(client).await
+}
+
+async fn ensure<K: CustomResource>(client: &Client) -> Result<(), Error> {
+    let name = K::crd_name();
     if let Some(found) = client
         .get_opt::<CustomResourceDefinition>(None, &name)
         .await?
     {
         let labels = found.metadata.labels.unwrap_or_default();
         if labels.contains_key(keys::HELM_CONTROLLER) && found.spec.names.short_names.is_none() {
-            let patch = Patch::Merge(json!({"spec": {"names": {"shortNames": [short_name]}}}));
+            let patch = Patch::Merge(json!({"spec": {"names": {"shortNames": K::SHORT_NAMES}}}));
             client
                 .patch::<CustomResourceDefinition>(None, &name, &patch)
                 .await?;
         }
         return Ok(());
     }
-    let column =
-        |(name, path): &(&str, &str)| json!({"name": name, "type": "string", "jsonPath": path});
-    let definition = json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": name, "labels": {keys::HELM_CONTROLLER: "true"}},
-        "spec": {
-            "group": K::GROUP, "scope": "Namespaced", "names": {"kind": K::KIND, "plural": K::URL_PATH_SEGMENT, "shortNames": [short_name]},
-            "versions": [{
-                "name": K::VERSION, "served": true, "storage": true, "subresources": {"status": {}},
-                "additionalPrinterColumns": Vec::from_iter(columns.iter().map(column)),
-                "schema": {"openAPIV3Schema": {"type": "object", "properties": {
-                    "spec": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": spec},
-                    "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
-                }}},
-            }],
-        },
-    });
+    let mut definition = K::crd();
+    definition["metadata"]["labels"] = json!({keys::HELM_CONTROLLER: "true"});
+    definition["spec"]["versions"][0]["subresources"] = json!({"status": {}});
     crd::create(client, definition).await
 }
 

@@ -3,7 +3,8 @@
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use sampan_client::client::target_of;
 use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, crd, optional};
-use sampan_types::keys;
+use sampan_types::crd::{object, open};
+use sampan_types::keys::INGRESS;
 use serde_json::{Value, json};
 
 use crate::objects::Kind;
@@ -24,8 +25,7 @@ const KINDS: [Kind; 10] = [
 
 /// Keeps every field: one that is pruned could not be named in a Warning.
 fn schema() -> Value {
-    let spec = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-    json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}})
+    object(json!({"spec": open()}))
 }
 
 /// Creates the CRDs that do not exist.
@@ -40,14 +40,9 @@ async fn ensure_one(client: &Client, kind: Kind) -> Result<(), Error> {
     if optional(client.get_raw(&own).await)?.is_some() {
         return Ok(());
     }
-    let definition = json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": name, "labels": {keys::INGRESS: "true"}},
-        "spec": {
-            "group": group, "scope": "Namespaced", "names": {"kind": kind.name(), "plural": kind.resource().2},
-            "versions": [{"name": version, "served": true, "storage": true, "schema": schema()}],
-        },
-    });
+    let mut definition =
+        sampan_types::crd::definition(group, version, kind.name(), kind.resource().2, &schema());
+    definition["metadata"]["labels"] = json!({INGRESS: "true"});
     crd::create(client, definition).await?;
     // Owning nothing but the label, we cause no conflict when Traefik's own CRDs are applied on the server's side.
     let managed = json!([{
@@ -66,8 +61,8 @@ pub(crate) async fn remove_unused(client: &Client) -> Result<(), Error> {
             continue;
         };
         let definition: Value = serde_json::from_slice(&found).unwrap_or_default();
-        let is_ours = definition["metadata"]["labels"][keys::INGRESS].is_string()
-            && definition["spec"]["versions"][0]["schema"] == schema();
+        let is_ours = definition["metadata"]["labels"][INGRESS].is_string()
+            && definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"] == schema();
         if is_ours
             && client
                 .list_raw(&target(kind, None), &ListParams::default())

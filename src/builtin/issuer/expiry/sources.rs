@@ -9,9 +9,9 @@ use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::chain::first_to_expire;
 use sampan_pki::expiry::{ADMIN, renewal_command};
 use sampan_pki::{CertificateInfo, ServerPki};
+use sampan_types::certificate::Notice;
 
-use super::CLUSTER;
-use super::notice::Notice;
+use super::{CLUSTER, notice};
 use crate::{home, secrets};
 
 /// An operator renews its Secret at a time of its own, which has passed only this close to the end.
@@ -39,7 +39,7 @@ pub(super) fn cluster_ca(pki: &ServerPki, now: SystemTime) -> Option<Notice> {
         "sudo sampan certificate rotate-ca   # on a server; add --path DIR for new CAs of your own"
     };
     let what = format!("The cluster's CA {}", first.common_name);
-    Notice::new(CLUSTER, &what, first, command, now)
+    notice::new(CLUSTER, &what, first, command, now)
 }
 
 /// `pem` is empty while no host uses the home CA.
@@ -48,7 +48,7 @@ pub(super) fn home_ca(pem: &str, now: SystemTime) -> Option<Notice> {
         "{}   # on a server; then trust the new CA on each device",
         home::ROTATE
     );
-    Notice::new(
+    notice::new(
         CLUSTER,
         "The home CA",
         &first_to_expire(pem).ok()?,
@@ -67,7 +67,7 @@ pub(super) fn secret(key: &str, secret: &Secret, now: SystemTime) -> Option<Noti
         return None;
     }
     let what = format!("The certificate in Secret {key}, which a Pod mounts,");
-    Notice::new(
+    notice::new(
         CLUSTER,
         &what,
         &certificate,
@@ -111,7 +111,7 @@ pub(super) fn kubeconfig(
     if user != ADMIN {
         command += &format!("; then: kubectl delete expiringcertificate {name}");
     }
-    Notice::new("client", &what, certificate, &command, now)
+    notice::new("client", &what, certificate, &command, now)
 }
 
 /// The certificate with which a file stops working: the first of a leaf's chain to expire, or the last of a CA bundle.

@@ -1,7 +1,8 @@
 //! Growing and comparing a volume, once the protocol has nothing to do. Pure.
 
+use sampan_types::replicated::ReplicatedVolume;
+
 use crate::protocol::{Link, Mode, Report};
-use crate::resource::ReplicatedVolume;
 
 const COMPARE_EVERY_SECONDS: u32 = 30 * 24 * 3600;
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
+use sampan_types::replicated::{Phase, ReplicatedVolume};
 use sampan_util::{Backoff, disk};
 
 use super::Agent;
@@ -20,7 +21,6 @@ use crate::host::progress::{HUNG_TIMEOUT, Progress};
 use crate::host::{Error, REPLICAS, Slot, read_link};
 use crate::protocol::replica::{self, Action, Observed};
 use crate::protocol::{Device, Endpoint, Link, Mode, Report, State};
-use crate::resource::{Phase, ReplicatedVolume};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,8 +8,9 @@ mod kernel;
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_types::replicated::Decision;
 
-use super::arbiter::{Decision, Move, has_quorum_without};
+use super::arbiter::{Move, has_quorum_without};
 use super::replica::{Action, Record};
 use super::{Mode, State, Trust};
 use cluster::{Cluster, index};

@@ -6,10 +6,10 @@ use std::collections::HashMap;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, Lister};
+use sampan_types::inventory::{Inventory, Reason, UnusedVolume};
 use sampan_types::keys;
 use serde_json::json;
 
-use crate::local_storage::inventory::{Inventory, Reason, UnusedVolume};
 use crate::plan::restore;
 use crate::task::{self, Action, Outcome};
 use crate::{Volume, annotate};

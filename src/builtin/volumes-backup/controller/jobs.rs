@@ -9,13 +9,12 @@ use sampan_client::{Client, Reconciler};
 use sampan_config::Settings;
 use sampan_ops::backup::{Capture, Sources, stored_password};
 use sampan_store::Store;
+use sampan_types::backup::{ClusterJob, Policy, SCHEDULE, Status};
 use serde_json::json;
 
 use super::{SETTLE, wake_at};
 use crate::Volume;
-use crate::repository::config::{
-    BACKUP_REQUEST, ClusterJob, Config, Policy, SCHEDULE, SERVED_REQUEST, Status, VOLUMES,
-};
+use crate::repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST, VOLUMES};
 use crate::repository::control::{Control, Job};
 use crate::repository::restic::{self, Restic};
 use crate::repository::{Repository, blocking, cluster, maintenance, offsite, setup, sha256};

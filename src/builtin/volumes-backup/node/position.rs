@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use sampan_volumes::position::{self, DirectoryPosition};
+use sampan_types::backup::NewerSnapshot;
+use sampan_types::inventory::DirectoryPosition;
+use sampan_volumes::position;
 
 use super::TaskRun;
 use crate::Volume;
 use crate::plan::order;
 use crate::plan::source::Copies;
-use crate::repository::config::NewerSnapshot;
 use crate::repository::{blocking, lineage};
 use crate::task::Outcome;
 

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::VOLUME_TRASH_DIRECTORY;
-use sampan_types::keys;
-use sampan_volumes::position::{self, DirectoryPosition};
+use sampan_types::inventory::DirectoryPosition;
+use sampan_types::keys::RECOVER;
+use sampan_volumes::position;
 
 use super::TaskRun;
 use crate::Volume;
@@ -17,7 +18,7 @@ use crate::plan::source::Copies;
 use crate::plan::{PlanError, restore};
 use crate::repository::blocking;
 use crate::repository::restic::Restic;
-use crate::repository::snapshot::{Position, Snapshot};
+use crate::repository::snapshot::{Snapshot, position_of};
 use crate::task::{self, Extent, Outcome};
 
 impl TaskRun<'_> {
@@ -98,7 +99,7 @@ impl TaskRun<'_> {
         );
         let (restic, snapshot) = match self.superseding(&volume, &position).await {
             Ok(Some(found)) => found,
-            Err(error) if volume.status().position > Some(Position::of(&position)) => {
+            Err(error) if volume.status().position > Some(position_of(&position)) => {
                 return Err(error.context(way_out));
             }
             // Nothing newer is known, so a repository that is down must not stop the app.

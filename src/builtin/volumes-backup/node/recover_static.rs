@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::Settings;
-use sampan_kubelet::volumes::hold::RECOVER_IN_USE;
+use sampan_types::backup::RECOVER_IN_USE;
 use sampan_types::keys::{self, RECOVER};
 use sampan_util::disk;
 

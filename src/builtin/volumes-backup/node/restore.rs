@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use sampan_volumes::position::DirectoryPosition;
+use sampan_types::inventory::DirectoryPosition;
 
 use super::TaskRun;
 use crate::Volume;

@@ -13,6 +13,8 @@ use sampan_client::{Client, ListParams, ObjectKey, Recorder};
 use sampan_config::Settings;
 use sampan_kubelet::pod;
 use sampan_kubelet::updates::{ContainerImage, ImageUse, UpdateHook};
+use sampan_types::app::workload_of;
+use sampan_types::backup::Consistency;
 use sampan_types::keys;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{timeout, timeout_at};
@@ -20,7 +22,6 @@ use tokio::time::{timeout, timeout_at};
 use super::update_upload::COPIES_CHANGED;
 use crate::repository::blocking;
 use crate::repository::control::Control;
-use crate::repository::snapshot::Consistency;
 use crate::static_volume::check_mounts;
 use crate::static_volume::excludes::Excludes;
 use crate::update::copy::{CopyRun, CopySource, TOO_SLOW, Upload};
@@ -412,5 +413,5 @@ impl UpdateGuard {
 }
 
 fn owner_of(pod: &Pod) -> String {
-    workload::of(&serde_json::json!({"kind": "Pod", "metadata": pod.metadata}))
+    workload_of(&serde_json::json!({"kind": "Pod", "metadata": pod.metadata}))
 }

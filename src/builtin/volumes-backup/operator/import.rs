@@ -8,7 +8,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use sampan_client::nodes::is_ready;
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, optional};
 use sampan_kubelet::pod;
-use sampan_replication::resource::ReplicatedVolume;
+use sampan_types::replicated::ReplicatedVolume;
 
 use super::hold::{Hold, authored};
 use super::relocate::moved;

@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_api::meta::{self, items, text};
 use sampan_client::nodes::annotation;
 use sampan_client::{Error, ObjectKey, Patch, optional};
+use sampan_types::inventory::Reason;
 use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::{Operator, RestoredVolume};
 use crate::local_storage::SELECTED_NODE;
-use crate::local_storage::inventory::Reason;
 use crate::plan::namespace::{Phase, SavedNamespace, SavedObject};
 use crate::repository::config::Config;
 use crate::repository::restic::Restic;

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use sampan_client::{ObjectKey, optional};
 use sampan_kubelet::pod;
+use sampan_types::backup::Consistency;
 use sampan_types::keys;
 
 use super::hold::{Hold, authored};
@@ -15,7 +16,6 @@ use crate::local_storage::controller::node_affinity;
 use crate::plan::relocate::{self, MovePlan};
 use crate::plan::source::{Copies, Source};
 use crate::repository::restic::Restic;
-use crate::repository::snapshot::Consistency;
 use crate::task::{self, Action};
 use crate::{REPLACED, Volume, group_of, uses_any};
 

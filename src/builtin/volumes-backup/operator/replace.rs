@@ -2,8 +2,8 @@
 
 use anyhow::Context as _;
 use sampan_client::nodes::annotation;
-use sampan_replication::resource::ReplicatedVolume;
 use sampan_types::keys;
+use sampan_types::replicated::ReplicatedVolume;
 use serde_json::json;
 
 use super::hold::Hold;

@@ -9,10 +9,10 @@ mod promote;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use sampan_client::{DeleteOptions, ObjectKey, Patch, Waiter};
+use sampan_client::{DeleteOptions, ObjectKey, Patch, Waiter, crd};
 use sampan_replication::host::data_path;
-use sampan_replication::resource::{Phase, ReplicatedVolume, Spec};
 use sampan_types::keys;
+use sampan_types::replicated::{Phase, ReplicatedVolume, Spec};
 use serde_json::{Value, json};
 
 use super::hold::{Hold, authored};
@@ -21,7 +21,7 @@ use crate::local_storage::trash::TrashedVolume;
 use crate::plan::source::Source;
 use crate::replicated::{self, storage_in};
 use crate::task::{Destination, random_id};
-use crate::{Volume, claim_name, local_storage};
+use crate::{Volume, claim_name};
 
 /// Longer than the controller waits before it tries another node.
 const MOUNT_TIMEOUT: Duration = Duration::from_mins(7);
@@ -154,7 +154,7 @@ impl Operator {
     async fn create_replicated(&self, spec: Spec) -> anyhow::Result<ReplicatedVolume> {
         // What an interrupted command has left would take the space.
         let present = Volume::get(&self.client, &spec.persistent_volume).await?;
-        for old in ReplicatedVolume::list(&self.client).await? {
+        for old in crd::list::<ReplicatedVolume>(&self.client).await? {
             let is_unused = old.status.phase == Phase::Pending
                 && present.as_ref().and_then(Volume::replicated) != Some(old.name());
             if is_unused && old.spec.persistent_volume == spec.persistent_volume {
@@ -169,7 +169,7 @@ impl Operator {
                 ..spec
             },
         );
-        volume.create(&self.client).await?;
+        crd::define_and_create(&self.client, &volume).await?;
         let mounted = self.mounted(volume.name()).await;
         if mounted.is_err() {
             drop(self.delete_replicated(volume.name()).await);
@@ -284,7 +284,7 @@ impl Operator {
                 ..TrashedVolume::default()
             })
         };
-        Ok(ReplicatedVolume::list(&self.client)
+        Ok(crd::list::<ReplicatedVolume>(&self.client)
             .await?
             .into_iter()
             .filter_map(entry)

@@ -8,7 +8,7 @@ use sampan_types::keys;
 
 use super::{Operator, RestoredVolume, Selection};
 use crate::local_storage::claim::ClaimTemplate;
-use crate::local_storage::inventory::UnusedVolume;
+use crate::local_storage::inventory;
 use crate::plan::restore;
 use crate::plan::source::{Copies, Source};
 use crate::repository::config::Config;
@@ -140,7 +140,7 @@ impl Operator {
                 .unclaimed
                 .iter()
                 .find(|found| selection.trashed.as_ref() == Some(&found.id));
-            copies.trash.extend(named.map(UnusedVolume::as_source));
+            copies.trash.extend(named.map(inventory::as_source));
         }
         self.name_unclaimed(&copies, claims, selection);
 

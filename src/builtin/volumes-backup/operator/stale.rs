@@ -53,7 +53,7 @@ pub fn set_aside(
                 aside.display()
             ));
         } else if let Some(newer) = copies.newer_than(volume, position.as_ref()) {
-            let advice = newer.advice(&volume.claim);
+            let advice = newer.advice(&volume.claim.namespace, &volume.claim.name);
             report(format!(
                 "warning: claim {claim} keeps its directory, but {advice}"
             ));

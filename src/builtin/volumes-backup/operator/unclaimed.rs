@@ -2,10 +2,11 @@
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, optional};
+use sampan_types::inventory::{Inventory, Reason, UnusedVolume};
 
 use super::{Operator, Selection};
 use crate::claim_name;
-use crate::local_storage::inventory::{Inventory, KnownVolume, Reason, UnusedVolume};
+use crate::local_storage::inventory::KnownVolume;
 use crate::local_storage::trash::TrashedVolume;
 use crate::plan::source::{Copies, Source};
 

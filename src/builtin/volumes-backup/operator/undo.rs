@@ -14,18 +14,18 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::Timestamp;
 use sampan_api::json::Json as _;
 use sampan_client::{ListParams, ObjectKey};
+use sampan_types::app::workload_of;
+use sampan_types::backup::Consistency;
 use serde_json::Value;
 
 use super::hold::Hold;
 use super::{Operator, RestoredVolume, destination};
 use crate::Volume;
 use crate::repository::blocking;
-use crate::repository::snapshot::Consistency;
 use crate::task::Action;
-use crate::update::has_opted_out;
 use crate::update::history::{Update, UpdateKind};
 use crate::update::undo::{self, ClaimHistory, UndoPlan, UndoSubject, UpdateChoice};
-use crate::update::workload;
+use crate::update::{has_opted_out, workload};
 
 /// The arguments of an undo.
 pub struct UndoRequest {
@@ -230,7 +230,7 @@ impl Operator {
             UndoSubject::Workload(name) => {
                 let found = objects
                     .iter()
-                    .find(|object| workloads::is_top(object) && workload::of(object) == *name);
+                    .find(|object| workloads::is_top(object) && workload_of(object) == *name);
                 let object = found
                     .with_context(|| format!("there is no {name} in namespace {namespace}"))?;
                 anyhow::ensure!(

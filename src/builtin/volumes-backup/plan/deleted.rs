@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
+use sampan_types::backup::Policy;
 use serde::{Deserialize, Serialize};
 
-use crate::repository::config::Policy;
 use crate::repository::snapshot::{CLUSTER, Snapshot};
 
 const WARNING_DAYS: u32 = 30;

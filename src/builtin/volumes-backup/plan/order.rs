@@ -13,14 +13,13 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_replication::order::{self, Point};
-use sampan_volumes::position::DirectoryPosition;
+use sampan_types::backup::NewerSnapshot;
+use sampan_types::inventory::{DirectoryPosition, Reason, UnusedVolume};
 use sampan_volumes_replicated::Lag;
 
 use super::source::Copies;
 use crate::Volume;
-use crate::local_storage::inventory::{Reason, UnusedVolume};
 use crate::local_storage::trash::TrashedVolume;
-use crate::repository::config::NewerSnapshot;
 use crate::repository::lineage;
 use crate::repository::snapshot::Snapshot;
 
@@ -126,12 +125,12 @@ impl Copies {
         let heads = own.heads(|snapshot| snapshot.volume == volume.name);
         let mut continued = heads.filter(|head| compare(head) == Some(Ordering::Less));
         if let Some(snapshot) = missed.or_else(|| position.and(continued.next())) {
-            return Some(NewerSnapshot::of(snapshot));
+            return Some(NewerSnapshot::from(snapshot));
         }
 
         let run = point?.behind;
         (!run.is_empty()).then(|| {
-            let listed = own.run_of(&volume.name, run).map(NewerSnapshot::of);
+            let listed = own.run_of(&volume.name, run).map(NewerSnapshot::from);
             listed.unwrap_or_else(|| NewerSnapshot::unlisted(run))
         })
     }

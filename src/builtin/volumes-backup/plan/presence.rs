@@ -128,8 +128,8 @@ mod tests {
     use super::*;
     use crate::plan::selection::Selection;
     use crate::plan::{history, relocate, restore};
-    use crate::repository::config::Status;
-    use crate::repository::snapshot::Consistency;
+    use sampan_types::backup::Consistency;
+    use sampan_types::backup::Status;
     use sampan_types::keys;
 
     #[test]

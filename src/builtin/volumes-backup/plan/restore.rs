@@ -4,7 +4,8 @@ use std::cmp::Ordering;
 
 use jiff::Timestamp;
 use sampan_client::ObjectKey;
-use sampan_volumes::position::DirectoryPosition;
+use sampan_types::backup::Status;
+use sampan_types::inventory::{DirectoryPosition, UnusedVolume};
 
 use super::PlanError;
 use super::order::DataCopy;
@@ -12,9 +13,7 @@ use super::presence::Presence;
 use super::selection::Selection;
 use super::source::{Copies, Source};
 use crate::Volume;
-use crate::local_storage::inventory::UnusedVolume;
-use crate::repository::config::Status;
-use crate::repository::snapshot::{Position, Snapshot};
+use crate::repository::snapshot::{Snapshot, position_of};
 
 #[derive(Default)]
 pub(crate) struct RestorePlan {
@@ -158,7 +157,7 @@ pub(crate) fn superseding<'a>(
 /// Whether an unclaimed directory of a volume has gone on from the snapshot that the restore of the cluster gave that volume, as
 /// when it had moved to another node after the cluster's backup.
 pub(crate) fn has_outrun_recovery(found: &UnusedVolume, volume: &str, status: &Status) -> bool {
-    let position = found.position.as_ref().map(Position::of);
+    let position = found.position.as_ref().map(position_of);
     let Some((position, recovered)) = position.zip(status.recovered_from) else {
         return false;
     };

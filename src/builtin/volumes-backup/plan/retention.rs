@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::civil::Date;
 use k8s_openapi::jiff::{SignedDuration, Zoned};
+use sampan_types::backup::{Consistency, Policy};
 
 use super::PlanError;
 use super::dating::{self, MAX_GAP, PROBATION};
 use super::source::Copies;
 use crate::Volume;
-use crate::repository::config::Policy;
 use crate::repository::listing::check_readable;
-use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
+use crate::repository::snapshot::{CLUSTER, Snapshot};
 
 const KEEP_LAST: usize = 3;
 const KEEP_WITHIN: SignedDuration = SignedDuration::from_hours(24);

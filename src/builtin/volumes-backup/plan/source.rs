@@ -4,13 +4,14 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_client::ObjectKey;
+use sampan_types::inventory::{Reason, UnusedVolume};
 use sampan_volumes_replicated::Lag;
 
 use super::PlanError;
 use super::order::DataCopy;
 use super::presence::Presence;
 use super::selection::Selection;
-use crate::local_storage::inventory::{Reason, UnusedVolume};
+use crate::local_storage::inventory;
 use crate::local_storage::trash::TrashedVolume;
 use crate::repository::lineage;
 use crate::repository::listing::{Listing, check_readable};
@@ -43,7 +44,7 @@ impl Source {
         match copy {
             DataCopy::Snapshot(snapshot) => Some(Self::whole(snapshot.clone())),
             DataCopy::Trashed(entry) => Some(Self::Trash(entry.clone())),
-            DataCopy::Unclaimed(found) => Some(Self::Trash(found.as_source())),
+            DataCopy::Unclaimed(found) => Some(Self::Trash(inventory::as_source(found))),
             DataCopy::InUse(..) | DataCopy::Replica(..) => None,
         }
     }
@@ -306,8 +307,9 @@ impl Copies {
         let newest = |copies: &Self| copies.choose(claim, &Selection::default()).ok();
         let own = self.of_volume(volume);
         let orphan = || {
-            let is_lost =
-                |found: &&UnusedVolume| found.reason == Reason::Orphaned && found.is_in_place();
+            let is_lost = |found: &&UnusedVolume| {
+                found.reason == Reason::Orphaned && inventory::is_in_place(found)
+            };
             Source::of(DataCopy::Unclaimed(own.unclaimed.iter().find(is_lost)?))
         };
         // Only the owner chooses an unclaimed directory of another volume.
@@ -370,7 +372,7 @@ mod tests {
     use k8s_openapi::jiff::Timestamp;
 
     use super::*;
-    use crate::repository::snapshot::Consistency::{Frozen, Incomplete};
+    use sampan_types::backup::Consistency::{Frozen, Incomplete};
 
     #[test]
     fn the_newest_whole_copy_of_this_cluster_is_chosen_and_others_are_named() {

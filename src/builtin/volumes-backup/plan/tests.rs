@@ -11,6 +11,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_types::backup::{Consistency, Policy, Status};
 use sampan_types::keys;
 use serde_json::json;
 
@@ -22,8 +23,7 @@ use super::source::{Copies, Source};
 use super::{PlanError, history, protection, relocate, restore, retention};
 use crate::Volume;
 use crate::local_storage::trash::TrashedVolume;
-use crate::repository::config::{Policy, Status};
-use crate::repository::snapshot::{CLUSTER, Consistency, Snapshot};
+use crate::repository::snapshot::{CLUSTER, Snapshot};
 use crate::tests::volume;
 
 const CLAIMS: [&str; 2] = ["photos", "db"];

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
-use sampan_types::keys;
+use sampan_types::app::{App, workload_of};
 use serde_json::Value;
 
-use crate::app::App;
+use super::*;
 use crate::overlap::Overlap;
 use crate::update::workload::{self, CONTAINER_LISTS, pod_spec};
 
@@ -128,7 +128,7 @@ impl ClusterObjects {
 
     /// The Pods that have not ended and the workloads that have no such Pod, each with its app.
     fn users(&self) -> Vec<(&Value, App)> {
-        let owner = |object: &Value| (object.namespace().to_owned(), workload::of(object));
+        let owner = |object: &Value| (object.namespace().to_owned(), workload_of(object));
         let tops = self.workloads.iter().filter(|object| {
             object["kind"] != "Pod"
                 && owner(object).1 == format!("{}/{}", object.text("kind"), object.name())
@@ -230,7 +230,7 @@ fn key_of(object: &Value) -> ObjectKey {
 mod tests {
     use serde_json::json;
 
-    use super::*;
+    use sampan_types::keys;
 
     fn user(kind: &str, name: &str, node: &str, path: &str, mut mount: Value) -> Value {
         mount["name"] = "v".into();

@@ -8,11 +8,12 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::Client;
 use sampan_ops::backup::{Capture, Scratch};
 use sampan_pki::files::create_private_dir;
+use sampan_types::backup::Consistency;
 use serde::{Deserialize, Serialize};
 
 use super::restic::{Call, Restic};
 use super::setup::{PreparedRepository, node_password};
-use super::snapshot::{self, CLUSTER, Consistency, Snapshot};
+use super::snapshot::{self, CLUSTER, Snapshot};
 use super::{blocking, owner_password};
 use crate::Volume;
 use crate::plan::history;

@@ -6,9 +6,10 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, ListParams};
+use sampan_types::backup::{ClusterJob, DELETED, Policy};
 use serde_json::json;
 
-use super::config::{CHECKED_PART, ClusterJob, Config, DAMAGE, DELETED, Policy};
+use super::config::{CHECKED_PART, Config, DAMAGE};
 use super::restic::{Call, Error, Restic};
 use super::snapshot::Snapshot;
 use super::{NotSetUp, blocking, owner_password};

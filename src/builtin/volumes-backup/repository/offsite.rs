@@ -9,9 +9,10 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use sampan_client::{Client, DeleteOptions, optional};
+use sampan_types::backup::{ClusterJob, Policy, Status};
 use serde_json::json;
 
-use super::config::{ClusterJob, Config, Policy, Status, VOLUMES};
+use super::config::{Config, VOLUMES};
 use super::maintenance::{self, CHECK_PARTS, MAX_IDS_PER_CALL};
 use super::restic::{self, Call, Restic};
 use super::snapshot::{CLUSTER, Snapshot};

@@ -7,11 +7,12 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, DeleteOptions, optional};
+use sampan_types::backup::{ClusterJob, NAME, POLICY, Policy, SET_UP};
 use serde_json::{Value, json};
 
-use super::config::{ClusterJob, Config, DAMAGE, LAST_POLICY, POLICY, Policy, SET_UP};
+use super::config::{Config, DAMAGE, LAST_POLICY};
 use super::restic::{Call, Error, Restic, memory_file};
-use super::{NAME, NAMESPACE, PASSWORD_SECRET, Repository, sha256};
+use super::{NAMESPACE, PASSWORD_SECRET, Repository, sha256};
 
 /// A repository that can be read and written.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]

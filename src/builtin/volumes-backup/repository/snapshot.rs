@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::jiff::Timestamp;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use sampan_volumes::position::DirectoryPosition;
+use sampan_types::backup::{Consistency, NewerSnapshot, Position};
+use sampan_types::inventory::DirectoryPosition;
 use serde::{Deserialize, Serialize};
 
 use super::restic::{Call, Restic};
@@ -26,33 +27,6 @@ const TRACKED_TAG: &str = "tracked";
 const UPDATE_TAG: &str = "update";
 /// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
 pub const CLUSTER: &str = "cluster";
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Consistency {
-    /// The state of one instant, with Pods running.
-    Frozen,
-    /// No Pod was running.
-    Stopped,
-    /// Files may be of different instants.
-    Live,
-    /// An attempt that failed, was abandoned or is still under way. It may lack files.
-    #[default]
-    Incomplete,
-}
-
-impl Consistency {
-    pub(crate) const ALL: [Self; 4] = [Self::Frozen, Self::Stopped, Self::Live, Self::Incomplete];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Frozen => "frozen",
-            Self::Stopped => "stopped",
-            Self::Live => "live",
-            Self::Incomplete => "incomplete",
-        }
-    }
-}
 
 /// Where a snapshot is in the history of its lineage. All of it is zero or empty before schema 2.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,22 +65,6 @@ impl Order {
                 .split('/')
                 .map_while(|number| number.parse().ok())
                 .collect(),
-        }
-    }
-}
-
-/// Compares two snapshots of one lineage: the later one is the greater.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Position {
-    pub generation: usize,
-    pub sequence: u64,
-}
-
-impl Position {
-    pub(crate) fn of(directory: &DirectoryPosition) -> Self {
-        Self {
-            generation: super::lineage::generation(&directory.lineage),
-            sequence: directory.sequence,
         }
     }
 }
@@ -380,6 +338,24 @@ pub fn latest(
 ) -> Option<&Snapshot> {
     all.iter()
         .rfind(|snapshot| snapshot.is_taken_by(at) && is_wanted(snapshot))
+}
+
+/// The position of the last snapshot that a directory has seen.
+pub(crate) fn position_of(directory: &DirectoryPosition) -> Position {
+    Position {
+        generation: lineage::generation(&directory.lineage),
+        sequence: directory.sequence,
+    }
+}
+
+impl From<&Snapshot> for NewerSnapshot {
+    fn from(snapshot: &Snapshot) -> Self {
+        Self {
+            run: snapshot.run.clone(),
+            id: snapshot.short_id().to_owned(),
+            time: snapshot.time,
+        }
+    }
 }
 
 #[cfg(test)]

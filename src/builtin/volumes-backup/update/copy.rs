@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use sampan_config::Settings;
 use sampan_kubelet::pod;
+use sampan_types::backup::Consistency;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ use crate::freezer::{Frozen, PodCgroup, Writers};
 use crate::local_storage::trash::Trash;
 use crate::repository::control::{Control, Reserve};
 use crate::repository::restic::{Call, Restic};
-use crate::repository::snapshot::{Consistency, Snapshot};
+use crate::repository::snapshot::Snapshot;
 use crate::stage::entry::{Activity, unless_gone};
 use crate::stage::{self, Pass, Stage};
 use crate::static_volume::excludes::Excludes;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use sampan_api::json::Json as _;
+use sampan_types::app::workload_of;
 use sampan_types::keys;
 use serde_json::Value;
 
@@ -21,22 +22,6 @@ pub fn of_key(key: &str) -> &str {
 /// Whether a key of [`Images`] is of a Job or a bare Pod, as migrations are.
 pub(crate) fn runs_once(key: &str) -> bool {
     key.starts_with("Job/") || key.starts_with("Pod/")
-}
-
-/// The `KIND/NAME` of the workload that has made a Pod, a ReplicaSet or a Job, or else of the object itself.
-pub fn of(object: &Value) -> String {
-    let is_made = ["Pod", "ReplicaSet", "Job"].contains(&object.text("kind"));
-    let Some(owner) = object.controller().filter(|_| is_made) else {
-        return format!("{}/{}", object.text("kind"), object.name());
-    };
-    let hash = object.text("metadata.labels.pod-template-hash");
-    // A CronJob appends the minutes since 1970.
-    let is_minute = |suffix: &str| suffix.len() >= 8 && suffix.parse::<u64>().is_ok();
-    match (owner.text("kind"), owner.text("name").rsplit_once('-')) {
-        ("ReplicaSet", Some((name, suffix))) if suffix == hash => format!("Deployment/{name}"),
-        ("Job", Some((name, suffix))) if is_minute(suffix) => format!("CronJob/{name}"),
-        (kind, _) => format!("{kind}/{}", owner.text("name")),
-    }
 }
 
 pub(crate) fn is_of_project(object: &Value) -> bool {
@@ -63,7 +48,7 @@ pub fn images<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Images {
             .iter()
             .flat_map(|list| pod_spec(object).list(list))
         {
-            let key = format!("{}/{}", of(object), container.text("name"));
+            let key = format!("{}/{}", workload_of(object), container.text("name"));
             images.insert(key, ContainerImage::named(container.text("image")));
         }
     }
@@ -72,7 +57,7 @@ pub fn images<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Images {
 
 /// Gives containers the image that `choose` returns for their key and their present image. Returns whether any has changed.
 pub fn set_images(object: &mut Value, choose: impl Fn(&str, &str) -> Option<String>) -> bool {
-    let workload = of(object);
+    let workload = workload_of(object);
     let mut is_changed = false;
     for list in CONTAINER_LISTS {
         let pointer = format!("{}/{list}", spec_pointer(object));

@@ -7,8 +7,8 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error};
 use sampan_replication::protocol::arbiter::{Move, Presence};
 use sampan_replication::protocol::{Mode, State};
-use sampan_replication::resource::{MAX_VOLUMES, ReplicatedVolume};
 use sampan_types::keys;
+use sampan_types::replicated::{MAX_VOLUMES, ReplicatedVolume};
 use sampan_volumes::local_storage;
 
 use super::{Controller, GRACE};

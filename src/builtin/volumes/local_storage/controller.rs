@@ -11,11 +11,11 @@ use sampan_client::{
     Client, DeleteOptions, Error, Lister, ObjectKey, Patch, Reconcile, Reconciler, Recorder,
     unless_gone,
 };
+use sampan_types::inventory::{Inventory, Reason};
 use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
-use super::inventory::{Inventory, Reason};
 use super::k3s::{self, K3sConfig};
 use super::{
     PROVISIONED_BY, Report, SELECTED_NODE, UnprovisionedClaim, directory, is_to_be_deleted, observe,

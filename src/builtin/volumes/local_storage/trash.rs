@@ -15,13 +15,12 @@ use std::path::{Path, PathBuf};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use sampan_config::VOLUME_TRASH_DIRECTORY as DIRECTORY;
-use sampan_types::keys;
+use sampan_types::inventory::DirectoryPosition;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
 use super::claim::ClaimTemplate;
 use super::{directory, inventory};
-use crate::position::DirectoryPosition;
 
 pub(super) const FORMAT: u32 = 1;
 pub const TTL: SignedDuration = SignedDuration::from_hours(7 * 24);

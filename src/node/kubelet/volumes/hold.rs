@@ -2,15 +2,10 @@
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::nodes::annotation;
+use sampan_types::backup::{RECOVER_IN_USE, RECOVER_LATEST};
 use sampan_types::keys::{self, RECOVER};
 
-/// A static volume has files that may not be its data. Its Pods run, and its backups wait for the owner's choice.
-pub const RECOVER_IN_USE: &str = "in-use";
-/// The newest data is wanted, so an older directory gives way to the last snapshot.
-pub const RECOVER_LATEST: &str = "latest";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The values of [`keys::BACKUP`] that opt in.
-const OPTED_IN: [&str; 4] = ["true", "yes", "on", "1"];
 
 /// Keeps an app from filling a static volume with its defaults, or from writing to an outdated directory, before the snapshot is
 /// back. While `is_just_restored`, the server has yet to annotate the volumes.
@@ -25,7 +20,7 @@ pub(super) fn recovery_refusal(
         } else {
             // No server restores a volume that has opted out since, nor removes its annotation.
             let wanted = annotation(&volume.metadata, keys::BACKUP)?;
-            OPTED_IN.contains(&wanted.trim().to_ascii_lowercase().as_str())
+            sampan_types::switch(wanted) == Some(true)
                 && (is_just_restored || recovery.is_some_and(|state| state != RECOVER_IN_USE))
         };
     let name = volume.metadata.name.as_deref().unwrap_or_default();

@@ -1,13 +1,12 @@
 //! The history as the custom resource `UptimeHistory`, and the Lease that says until when it is current.
 
-use std::time::Duration;
-
 use jiff::Timestamp;
+use k8s_openapi::Resource as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
-use k8s_openapi::{ClusterResourceScope, Resource as _};
 use sampan_client::client::target_of;
 use sampan_client::{Client, Error, Patch, crd};
+use sampan_types::crd::{CustomResource, array, object};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -18,7 +17,6 @@ pub(super) const LEASE_NAMESPACE: &str = "kube-system";
 pub(super) const LEASE: &str = "sampan-history";
 /// The Lease's holder never changes, so that each update is a renewal, which a single server does not sync.
 const MANAGER: &str = "history";
-const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(4);
 /// No sum of stored numbers can overflow.
 const MAX_SECONDS: i64 = 1 << 40;
 
@@ -29,32 +27,33 @@ pub(super) struct UptimeHistory {
     pub(super) status: History,
 }
 
-impl k8s_openapi::Resource for UptimeHistory {
-    const API_VERSION: &str = "history.sampan.io/v1";
-    const GROUP: &str = "history.sampan.io";
-    const KIND: &str = "UptimeHistory";
-    const VERSION: &str = "v1";
-    const URL_PATH_SEGMENT: &str = "uptimehistories";
-    type Scope = ClusterResourceScope;
-}
+sampan_types::custom_resource!(
+    UptimeHistory,
+    "history.sampan.io",
+    "uptimehistories",
+    ClusterResourceScope
+);
+impl sampan_client::Resource for UptimeHistory {}
 
-impl k8s_openapi::Metadata for UptimeHistory {
-    type Ty = ObjectMeta;
+impl CustomResource for UptimeHistory {
+    /// It has lists and no maps, as `managedFields` would repeat each key of a map.
+    fn schema() -> Value {
+        let text = json!({"type": "string"});
+        let flag = json!({"type": "boolean"});
+        let seconds = json!({"type": "integer", "minimum": -MAX_SECONDS, "maximum": MAX_SECONDS});
 
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
-}
-
-impl sampan_client::Resource for UptimeHistory {
-    fn to_json(&self) -> serde_json::Result<Value> {
-        Ok(
-            json!({"apiVersion": Self::API_VERSION, "kind": Self::KIND, "metadata": self.metadata, "status": self.status}),
-        )
+        let reference = object(json!({"kind": text, "namespace": text, "name": text}));
+        let state = json!({"type": "string", "enum": ["up", "degraded", "down", "stopped"]});
+        let period = object(
+            json!({"from": seconds, "to": seconds, "up": seconds, "degraded": seconds, "down": seconds, "stopped": seconds}),
+        );
+        let app = object(
+            json!({"object": reference, "state": state, "since": seconds, "periods": array(period)}),
+        );
+        let incident = object(json!({
+            "key": text, "critical": flag, "cause": text, "affects": array(reference), "from": seconds, "to": seconds, "endedUnseen": flag,
+        }));
+        object(json!({"status": object(json!({"apps": array(app), "incidents": array(incident)}))}))
     }
 }
 
@@ -68,17 +67,13 @@ impl UptimeHistory {
     pub(super) async fn save(&mut self, client: &Client) -> Result<(), Error> {
         let stored = match self.metadata.resource_version {
             Some(_) => client.update(self).await?,
-            None => self.create(client).await?,
+            None => {
+                self.metadata.name = Some(NAME.to_owned());
+                crd::define_and_create(client, self).await?
+            }
         };
         self.metadata = stored.metadata;
         Ok(())
-    }
-
-    async fn create(&mut self, client: &Client) -> Result<Self, Error> {
-        crd::apply(&client.with_field_manager(MANAGER), definition()).await?;
-        self.metadata.name = Some(NAME.to_owned());
-        let new = &*self;
-        crd::once_served(ESTABLISH_TIMEOUT, || client.create(new)).await
     }
 }
 
@@ -101,40 +96,4 @@ pub(super) async fn confirm(client: &Client, time: Timestamp) -> Result<(), Erro
         .patch_raw(&target, &Patch::Apply(lease))
         .await
         .map(drop)
-}
-
-fn definition() -> Value {
-    let (group, plural) = (UptimeHistory::GROUP, UptimeHistory::URL_PATH_SEGMENT);
-    json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": format!("{plural}.{group}")},
-        "spec": {
-            "group": group,
-            "scope": "Cluster",
-            "names": {"kind": UptimeHistory::KIND, "plural": plural},
-            "versions": [{"name": UptimeHistory::VERSION, "served": true, "storage": true, "schema": {"openAPIV3Schema": schema()}}],
-        },
-    })
-}
-
-/// It has lists and no maps, as `managedFields` would repeat each key of a map.
-pub(super) fn schema() -> Value {
-    let object = |properties: Value| json!({"type": "object", "properties": properties});
-    let array = |items: Value| json!({"type": "array", "items": items});
-    let text = json!({"type": "string"});
-    let flag = json!({"type": "boolean"});
-    let seconds = json!({"type": "integer", "minimum": -MAX_SECONDS, "maximum": MAX_SECONDS});
-
-    let reference = object(json!({"kind": text, "namespace": text, "name": text}));
-    let state = json!({"type": "string", "enum": ["up", "degraded", "down", "stopped"]});
-    let period = object(
-        json!({"from": seconds, "to": seconds, "up": seconds, "degraded": seconds, "down": seconds, "stopped": seconds}),
-    );
-    let app = object(
-        json!({"object": reference, "state": state, "since": seconds, "periods": array(period)}),
-    );
-    let incident = object(json!({
-        "key": text, "critical": flag, "cause": text, "affects": array(reference), "from": seconds, "to": seconds, "endedUnseen": flag,
-    }));
-    object(json!({"status": object(json!({"apps": array(app), "incidents": array(incident)}))}))
 }

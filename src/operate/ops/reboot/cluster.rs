@@ -9,12 +9,10 @@ use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::site::is_remote;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
-use sampan_replication::health::Health;
-use sampan_replication::resource::{Phase, ReplicatedVolume};
 use sampan_scheduler::volumes::is_reachable;
 use sampan_types::keys::{self, UPGRADE_TRIAL_SECONDS};
-
-use crate::upgrade::order::rollback_window;
+use sampan_types::replicated::{Health, Phase, ReplicatedVolume};
+use sampan_types::upgrade::rollback_window;
 
 /// A server that is further behind than this many log entries is still catching up.
 const MAX_LAG: u64 = 100;

@@ -4,19 +4,25 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use k8s_openapi::Resource as _;
 use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_client::client::target_of;
+use sampan_client::crd::{self, SINGLETON};
 use sampan_client::nodes::is_ready;
-use sampan_client::{Client, ListParams, Waiter};
+use sampan_client::{Client, Error, ListParams, Patch, Resource, Waiter};
 use sampan_cluster::ha::members::MemberView;
 use sampan_installer::signature::Version;
+use sampan_types::reboot::window::Window;
+use sampan_types::reboot::{RebootPlan, Run};
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{boot_id, name_of, quorum_obstacle};
 use super::host;
-use super::resource::{NAME, RebootPlan, Run};
-use super::window::Window;
 
+const READER_ROLE: &str = "sampan:reboot-plan-reader";
 const VALIDITY: SignedDuration = SignedDuration::from_hours(12);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -108,7 +114,7 @@ impl Request {
     pub async fn start(&self, client: &Client, members: &[MemberView]) -> anyhow::Result<String> {
         let nodes: Vec<Node> = client.list(None, &ListParams::default()).await?;
         let run = self.plan(&nodes, members).context("nothing was done")?;
-        RebootPlan::define(client).await?;
+        define(client).await?;
         update(client, |plan| {
             refuse_during_run(plan)?;
             plan.run = Some(run.clone());
@@ -130,12 +136,13 @@ pub(crate) fn refuse_during_run(plan: &RebootPlan) -> anyhow::Result<()> {
 
 /// Reports a run's progress until it has ended.
 pub async fn follow(client: &Client, id: &str, report: impl Fn(&str)) -> anyhow::Result<()> {
-    let mut changes = Waiter::of::<RebootPlan>(client, None, Some(NAME));
+    let mut changes = Waiter::of::<RebootPlan>(client, None, Some(SINGLETON));
     let mut shown = 0;
     let mut last_state = String::new();
     let mut unreported_since = None;
     loop {
-        let state = match timeout(REQUEST_TIMEOUT, client.get::<RebootPlan>(None, NAME)).await {
+        let state = match timeout(REQUEST_TIMEOUT, client.get::<RebootPlan>(None, SINGLETON)).await
+        {
             Ok(Ok(plan)) => {
                 let run = plan.run.filter(|run| run.id == id);
                 let run = run.context("another reboot has begun; see `sampan status`")?;
@@ -184,7 +191,7 @@ pub async fn cancel(client: &Client) -> anyhow::Result<()> {
 /// `None` turns the window off, and stops its run. Both dismiss a failure.
 pub async fn set_window(client: &Client, window: Option<Window>) -> anyhow::Result<()> {
     if window.is_some() {
-        RebootPlan::define(client).await?;
+        define(client).await?;
     }
     update(client, |plan| {
         let last_opening = plan.window.as_ref().and_then(|old| old.last_opening);
@@ -207,13 +214,13 @@ async fn update(
 ) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
-        let stored = RebootPlan::read(client).await?;
+        let stored = crd::singleton::<RebootPlan>(client).await?;
         let mut plan = stored.clone();
         change(&mut plan)?;
         if plan == stored {
             return Ok(());
         }
-        let written = match plan.metadata.name.replace(NAME.to_owned()) {
+        let written = match plan.metadata.name.replace(SINGLETON.to_owned()) {
             Some(_) => client.update(&plan).await,
             None => client.create(&plan).await,
         };
@@ -241,7 +248,7 @@ pub fn pending(node: &Node) -> Option<String> {
 
 /// The lines in `sampan status` about the run and the window.
 pub async fn status(client: &Client) -> Vec<String> {
-    let plan = match RebootPlan::read(client).await {
+    let plan = match crd::singleton::<RebootPlan>(client).await {
         Ok(plan) => plan,
         Err(error) => return vec![format!("reboot: unknown: {error}")],
     };
@@ -253,4 +260,32 @@ pub async fn status(client: &Client) -> Vec<String> {
     let run = run.map(|state| format!("reboot: {state}"));
     let window = plan.window.map(|window| format!("reboot window: {window}"));
     run.into_iter().chain(window).collect()
+}
+
+/// Creates the CRD. No default role but `cluster-admin` may write the plan; nodes read it to verify their orders.
+async fn define(client: &Client) -> Result<(), Error> {
+    let definition = json!({"spec": {
+        "group": RebootPlan::GROUP,
+        "scope": "Cluster",
+        "names": {"kind": RebootPlan::KIND, "plural": RebootPlan::URL_PATH_SEGMENT},
+        "versions": [{"name": RebootPlan::VERSION, "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
+    }});
+    let rule = json!({"verbs": ["get"], "apiGroups": [RebootPlan::GROUP], "resources": [RebootPlan::URL_PATH_SEGMENT]});
+    let binding = json!({
+        "roleRef": {"apiGroup": ClusterRole::GROUP, "kind": ClusterRole::KIND, "name": READER_ROLE},
+        "subjects": [{"apiGroup": ClusterRole::GROUP, "kind": "Group", "name": "system:nodes"}],
+    });
+    crd::define::<RebootPlan>(client).await?;
+    apply::<ClusterRole>(client, READER_ROLE, json!({"rules": [rule]})).await?;
+    apply::<ClusterRoleBinding>(client, READER_ROLE, binding).await
+}
+
+async fn apply<K: Resource>(client: &Client, name: &str, mut object: Value) -> Result<(), Error> {
+    object["apiVersion"] = json!(K::API_VERSION);
+    object["kind"] = json!(K::KIND);
+    object["metadata"] = json!({"name": name});
+    let target = target_of::<K>(None, Some(name));
+    let client = client.with_field_manager("sampan");
+    client.patch_raw(&target, &Patch::Apply(object)).await?;
+    Ok(())
 }

@@ -7,19 +7,21 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::jiff::Timestamp;
-use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, site};
+use sampan_client::{
+    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, crd, site,
+};
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
 use sampan_kubelet::pod;
-use sampan_replication::resource::ReplicatedVolume;
+use sampan_types::reboot::window::{self, Window};
+use sampan_types::reboot::{CRD_NAME, Failure, RebootPlan, Run, Step};
+use sampan_types::replicated::ReplicatedVolume;
 use sampan_util::{Shutdown, clock, disk};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, name_of};
 use super::command::Request;
-use super::resource::{CRD_NAME, Failure, RebootPlan, Run, Step};
 use super::steps::{self, Verdict};
-use super::window::{self, Window};
 use super::{host, order};
 use crate::backup::schedule::local_zone;
 
@@ -93,7 +95,7 @@ impl<S: Server> Reconcile for Controller<S> {
 impl<S: Server> Controller<S> {
     async fn reconcile_plan(&mut self, api: &Reconciler, is_restored: bool) -> Result<(), Error> {
         let client = &api.client;
-        let stored = RebootPlan::read(client).await?;
+        let stored = crd::singleton::<RebootPlan>(client).await?;
         let nodes: Vec<Node> = client.list(None, &ListParams::default()).await?;
         let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));
 
@@ -162,7 +164,7 @@ impl<S: Server> Controller<S> {
             pods: client.list(None, &unfinished).await?,
             budgets: client.list(None, &all).await?,
             volumes: client.list(None, &all).await?,
-            replicated: ReplicatedVolume::list(client).await?,
+            replicated: crd::list::<ReplicatedVolume>(client).await?,
             members: self.server.members().await,
         })
     }
@@ -187,7 +189,7 @@ impl<S: Server> Controller<S> {
                 return Ok(());
             }
             Verdict::Proceed => {
-                run.proceed(cluster);
+                steps::proceed(run, cluster);
                 return Ok(());
             }
             Verdict::Skip => {

@@ -9,15 +9,15 @@ use sampan_client::nodes;
 use sampan_client::site::{self, Relation};
 use sampan_client::volume_claims::claims_of;
 use sampan_kubelet::pod;
-use sampan_replication::resource::Phase;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::selector::Selector;
 use sampan_scheduler::snapshot::Snapshot;
 use sampan_scheduler::volumes::is_reachable;
+use sampan_types::reboot::Run;
+use sampan_types::replicated::Phase;
 
 use super::cluster::{Cluster, name_of};
-use super::resource::Run;
 
 /// The usual annotation by which a Pod declares its `emptyDir` data disposable.
 const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";

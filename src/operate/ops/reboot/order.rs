@@ -1,41 +1,22 @@
-//! What a run writes on a Node, and the node's reply. Pure.
-//!
-//! Any user who may write a Node can write an order, so it only wakes the node, which then reads the [`RebootPlan`].
+//! What a run writes on a Node. Pure.
 
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::annotation;
 use sampan_types::keys;
+use sampan_types::reboot::{Order, RebootPlan, Run, Step};
 use serde_json::{Value, json};
 
 use super::cluster::name_of;
-use super::resource::{RebootPlan, Run, Step};
 use crate::check::{Finding, Severity};
-
-pub(super) const PASSED: &str = "passed";
-pub(super) const NOT_NEEDED: &str = "not-needed";
-pub(super) const BACKING_UP: &str = "backing-up";
-pub(super) const GOING_DOWN: &str = "going-down";
-pub(super) const RECALLED: &str = "recalled";
 
 /// The longest timeout. The order, and so the delay, ends with the step.
 const EVICTION_DELAY: Duration = Duration::from_hours(2);
 
-pub(super) fn of(run: &Run) -> String {
-    format!("{}/{:?}", run.id, run.step)
-}
-
-/// The node's reply to the current step.
-pub(super) fn reply<'a>(node: &'a Node, run: &Run) -> Option<&'a str> {
-    let (order, reply) = annotation(&node.metadata, keys::REBOOT_REPLY)?.split_once(' ')?;
-    (order == of(run)).then_some(reply)
-}
-
 /// For how long the Pods that were not drained wait for a node that reboots.
 pub fn eviction_delay(node: &Node) -> Option<Duration> {
-    let order = annotation(&node.metadata, keys::REBOOT)?;
-    order.ends_with("/Rebooting").then_some(EVICTION_DELAY)
+    (Order::on_node(node)?.step == Step::Rebooting).then_some(EVICTION_DELAY)
 }
 
 /// The warning of a node at which a run has stopped.
@@ -79,7 +60,7 @@ pub(super) fn node_patch(plan: &RebootPlan, node: &Node) -> Option<Value> {
     let mark = (needs_cordon && !has_foreign_cordon).then(|| "true".to_owned());
 
     let wanted = [
-        (keys::REBOOT, run.map(of)),
+        (keys::REBOOT, run.map(|run| Order::of_run(run).to_string())),
         (keys::REBOOT_REPLY, run.and(current(keys::REBOOT_REPLY))),
         (keys::REBOOT_CORDON, mark),
         (keys::REBOOT_FAILURE, warning(plan, name)),

@@ -3,12 +3,9 @@
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::is_ready;
 use sampan_kubelet::pod;
+use sampan_types::reboot::{Failure, Order, RebootPlan, Reply, Run, Step};
 
 use super::cluster::{Cluster, boot_id, name_of};
-use super::order::{self, BACKING_UP, GOING_DOWN, NOT_NEEDED, PASSED, RECALLED};
-use super::resource::{Failure, RebootPlan, Run, Step};
-
-const MAX_CAUSE_CHARS: usize = 400;
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Verdict<'a> {
@@ -49,20 +46,20 @@ pub(super) fn judge<'a>(run: &Run, cluster: &'a Cluster) -> Verdict<'a> {
         ))
     };
 
-    match (run.step, order::reply(node, run)) {
+    match (run.step, Order::of_run(run).reply(node)) {
         (Step::Settling, _) => unless(unsettled().or_else(|| cluster.volume_obstacle(name))),
-        (Step::Checking, Some(NOT_NEEDED)) => Verdict::Skip,
+        (Step::Checking, Some(Reply::NotNeeded)) => Verdict::Skip,
         (Step::Checking, _) if run.boot_ids.get(name) != boot_id(node) => Verdict::Skip,
-        (Step::Rebooting, Some(RECALLED)) if run.cancelled => Verdict::Recalled,
+        (Step::Rebooting, Some(Reply::Recalled)) if run.cancelled => Verdict::Recalled,
         (Step::Rebooting, None) => Verdict::WaitForAcceptance,
-        (Step::Rebooting, Some(GOING_DOWN)) => wait("it has not returned"),
+        (Step::Rebooting, Some(Reply::GoingDown)) => wait("it has not returned"),
         (_, None) => wait("it has not replied"),
-        (_, Some(PASSED | BACKING_UP)) if !is_ready(node) => wait("it is not Ready"),
-        (Step::Checking | Step::Rebooting, Some(PASSED)) => Verdict::Proceed,
-        (_, Some(BACKING_UP)) => Verdict::WaitForBackup,
-        (_, Some(PASSED)) if cluster.is_busy(name) => Verdict::WaitForBackup,
-        (Step::Waiting, Some(PASSED)) => unless(cluster.obstacle(name)),
-        (Step::Draining, Some(PASSED)) => {
+        (_, Some(Reply::Passed | Reply::BackingUp)) if !is_ready(node) => wait("it is not Ready"),
+        (Step::Checking | Step::Rebooting, Some(Reply::Passed)) => Verdict::Proceed,
+        (_, Some(Reply::BackingUp)) => Verdict::WaitForBackup,
+        (_, Some(Reply::Passed)) if cluster.is_busy(name) => Verdict::WaitForBackup,
+        (Step::Waiting, Some(Reply::Passed)) => unless(cluster.obstacle(name)),
+        (Step::Draining, Some(Reply::Passed)) => {
             match (cluster.obstacle(name), cluster.next_evictions(run)) {
                 (None, pods) if !pods.is_empty() => Verdict::Evict(pods),
                 (obstacle, _) => unless(
@@ -72,70 +69,28 @@ pub(super) fn judge<'a>(run: &Run, cluster: &'a Cluster) -> Verdict<'a> {
                 ),
             }
         }
-        (_, Some(error)) => Verdict::Fail(error.to_owned()),
+        (_, Some(Reply::Failed(error))) => Verdict::Fail(error),
+        (_, Some(_)) => Verdict::Fail("its reply does not fit the step".to_owned()),
     }
 }
 
-impl Run {
-    pub(super) fn proceed(&mut self, cluster: &Cluster) {
-        let Some(node) = self.node().and_then(|name| cluster.node(name)) else {
-            return;
-        };
-        match self.step {
-            Step::Checking => self.enter(Step::Waiting, "health gate passed"),
-            Step::Waiting => {
-                self.movable_pods = cluster.movable_pods(node);
-                self.workloads = cluster.workloads(node);
-                let count = self.movable_pods.len();
-                self.enter(
-                    Step::Draining,
-                    &format!("draining; Pods that can move: {count}"),
-                );
-            }
-            Step::Draining => self.enter(Step::Rebooting, "rebooting"),
-            Step::Rebooting => self.enter(Step::Settling, "back; health gate passed"),
-            Step::Settling => self.next_machine("done"),
+pub(super) fn proceed(run: &mut Run, cluster: &Cluster) {
+    let Some(node) = run.node().and_then(|name| cluster.node(name)) else {
+        return;
+    };
+    match run.step {
+        Step::Checking => run.enter(Step::Waiting, "health gate passed"),
+        Step::Waiting => {
+            run.movable_pods = cluster.movable_pods(node);
+            run.workloads = cluster.workloads(node);
+            let count = run.movable_pods.len();
+            run.enter(
+                Step::Draining,
+                &format!("draining; Pods that can move: {count}"),
+            );
         }
-    }
-
-    fn enter(&mut self, step: Step, news: &str) {
-        let line = format!("{}: {news}", self.node().unwrap_or_default());
-        self.log.push(line);
-        self.step = step;
-        self.obstacle = None;
-    }
-
-    pub(super) fn next_machine(&mut self, news: &str) {
-        self.enter(Step::Checking, news);
-        self.queue = self.queue.iter().skip(1).cloned().collect();
-    }
-
-    /// Ends the run without a failure.
-    pub(super) fn abandon(&mut self, why: &str) {
-        let left = std::mem::take(&mut self.queue).join(", ");
-        self.log.push(format!("{why}; not done: {left}"));
-        self.cancelled = true;
-        self.obstacle = None;
-    }
-}
-
-impl RebootPlan {
-    /// Ends the run. The window is suspended too, unless a command has failed before its machine went down.
-    pub(super) fn fail(&mut self, cause: &str) {
-        let Some(run) = &mut self.run else {
-            return;
-        };
-        // A node does not get to control root's terminal.
-        let cause = cause.replace(char::is_control, " ");
-        run.failure = run.node().map(|node| Failure {
-            node: node.to_owned(),
-            cause: cause.chars().take(MAX_CAUSE_CHARS).collect(),
-        });
-        run.abandon("giving up");
-        if let Some(window) = &mut self.window
-            && (run.unattended || run.step >= Step::Rebooting)
-        {
-            window.failure.clone_from(&run.failure);
-        }
+        Step::Draining => run.enter(Step::Rebooting, "rebooting"),
+        Step::Rebooting => run.enter(Step::Settling, "back; health gate passed"),
+        Step::Settling => run.next_machine("done"),
     }
 }

@@ -7,13 +7,12 @@ use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::tz::TimeZone;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
-use sampan_replication::health::Health;
-use sampan_replication::resource::{Phase, ReplicatedVolume};
 use sampan_types::keys;
+use sampan_types::reboot::{RebootPlan, Run, Step};
+use sampan_types::replicated::{Health, Phase, ReplicatedVolume};
 use serde_json::{Value, from_value, json};
 
 use super::cluster::{Cluster, quorum_obstacle};
-use super::resource::{RebootPlan, Run, Step};
 use super::steps::{Verdict, judge};
 use super::{host, order};
 

@@ -6,17 +6,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::annotation;
-use sampan_client::{Client, Error, Lister};
+use sampan_client::{Client, Error, Lister, crd};
 use sampan_config::Settings;
 use sampan_installer::{programs, starts_at_boot};
 use sampan_types::keys;
+use sampan_types::reboot::{Order, RebootPlan, Reply, Run, Step};
 use sampan_util::{Backoff, task};
 use tokio::time::sleep;
 
 use super::cluster::upgrade_obstacle;
 use super::host;
-use super::order::{self, BACKING_UP, GOING_DOWN, NOT_NEEDED, PASSED, RECALLED};
-use super::resource::{RebootPlan, Run, Step};
 use crate::upgrade::gate::Gate;
 use crate::upgrade::order::Subject;
 
@@ -57,27 +56,27 @@ impl Worker<'_> {
         }
     }
 
-    fn order(&self) -> Option<String> {
+    fn order(&self) -> Option<Order> {
         let node = self.nodes.get(None, self.name)?;
-        annotation(&node.metadata, keys::REBOOT).map(str::to_owned)
+        Order::on_node(&node)
     }
 
-    async fn obey(&self, order: &str, checked: &mut Option<String>) {
-        let plan = retry(|| RebootPlan::read(self.client)).await;
-        let is_meant = |run: &Run| run.node() == Some(self.name) && order::of(run) == order;
+    async fn obey(&self, order: &Order, checked: &mut Option<String>) {
+        let plan = retry(|| crd::singleton::<RebootPlan>(self.client)).await;
+        let is_meant = |run: &Run| run.node() == Some(self.name) && Order::of_run(run) == *order;
         let Some(run) = plan.run.filter(is_meant) else {
-            tracing::info!(order, "ignoring an order that is not in the reboot plan");
+            tracing::info!(%order, "ignoring an order that is not in the reboot plan");
             return;
         };
         if let Err(error) = self.execute(&run, checked).await {
-            self.reply(&run, &format!("{error:#}")).await;
+            self.reply(&run, Reply::Failed(format!("{error:#}"))).await;
         }
     }
 
     async fn execute(&self, run: &Run, checked: &mut Option<String>) -> anyhow::Result<()> {
         match run.step {
             Step::Checking if run.if_needed && host::pending_reboot()?.is_none() => {
-                self.reply(run, NOT_NEEDED).await
+                self.reply(run, Reply::NotNeeded).await
             }
             Step::Checking => {
                 anyhow::ensure!(
@@ -94,11 +93,15 @@ impl Worker<'_> {
                     .await
                     .context("it fails the health gate before the reboot")?;
                 *checked = Some(run.id.clone());
-                self.reply(run, PASSED).await;
+                self.reply(run, Reply::Passed).await;
             }
             Step::Waiting | Step::Draining => loop {
                 let is_busy = task::spawn_blocking(host::is_backing_up).await??;
-                let reply = if is_busy { BACKING_UP } else { PASSED };
+                let reply = if is_busy {
+                    Reply::BackingUp
+                } else {
+                    Reply::Passed
+                };
                 self.reply(run, reply).await;
                 sleep(BACKUP_POLL_INTERVAL).await;
             },
@@ -106,14 +109,15 @@ impl Worker<'_> {
                 *checked = None;
                 // After an outage, the leader may have given up.
                 let confirm = async {
-                    self.reply(run, GOING_DOWN).await;
-                    retry(|| RebootPlan::read(self.client)).await
+                    self.reply(run, Reply::GoingDown).await;
+                    retry(|| crd::singleton::<RebootPlan>(self.client)).await
                 };
                 let plan = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
                 let current = plan.as_ref().ok().and_then(RebootPlan::active_run);
-                let current = current.filter(|current| order::of(current) == order::of(run));
+                let current =
+                    current.filter(|current| Order::of_run(current) == Order::of_run(run));
                 if current.context("it could not confirm its order")?.cancelled {
-                    self.reply(run, RECALLED).await;
+                    self.reply(run, Reply::Recalled).await;
                     return Ok(());
                 }
                 tracing::info!(run = run.id, "rebooting this machine");
@@ -128,10 +132,10 @@ impl Worker<'_> {
                 self.pass_gate(run)
                     .await
                     .context("it fails the health gate after the reboot")?;
-                self.reply(run, PASSED).await;
+                self.reply(run, Reply::Passed).await;
             }
             Step::Rebooting => anyhow::ensure!(
-                self.has_replied(run, GOING_DOWN),
+                self.has_replied(run, Reply::GoingDown),
                 "Sampan was restarted there during the drain"
             ),
             Step::Settling => {}
@@ -167,15 +171,15 @@ impl Worker<'_> {
         passing.await?
     }
 
-    fn has_replied(&self, run: &Run, reply: &str) -> bool {
+    fn has_replied(&self, run: &Run, reply: Reply) -> bool {
         let node = self.nodes.get(None, self.name);
-        node.is_some_and(|node| order::reply(&node, run) == Some(reply))
+        node.is_some_and(|node| Order::of_run(run).reply(&node) == Some(reply))
     }
 
-    async fn reply(&self, run: &Run, reply: &str) {
-        if !self.has_replied(run, reply) {
+    async fn reply(&self, run: &Run, reply: Reply) {
+        if !self.has_replied(run, reply.clone()) {
             let node = Subject::Node(self.name.to_owned());
-            let value = format!("{} {reply}", order::of(run));
+            let value = Order::of_run(run).answer(&reply);
             retry(|| node.annotate(self.client, keys::REBOOT_REPLY, Some(value.clone()))).await;
         }
     }

@@ -7,10 +7,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 use sampan_pki::files::{self, PRIVATE};
+use sampan_types::upgrade::{FORMAT, Order, Progress, State};
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
-
-use super::order::{FORMAT, Order, Progress, State};
 
 /// Below the data directory.
 pub const DIRECTORY: &str = "rollout";

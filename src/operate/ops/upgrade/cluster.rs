@@ -15,12 +15,13 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::{Client, HttpsTransport, ListParams, nodes};
 use sampan_installer::Upgrade;
+use sampan_types::upgrade::{Order, State, Status};
 
 use super::attempt;
 use super::command::{ALLOW_DOWNGRADE, ALLOW_UNSIGNED, CHECK, Host, Options, ROLLOUT, say, warn};
 use super::local::{self, VALIDATED, retry};
 use super::machines::{self, Machine, Role};
-use super::order::{LEASE_NAMESPACE, Order, State, Status, Subject};
+use super::order::{LEASE_NAMESPACE, Subject};
 use super::source::Source;
 use super::staged::Staged;
 use super::waiting::{Stage, Verdict, Waiting};

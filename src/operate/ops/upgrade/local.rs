@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use sampan_client::{Client, HttpsTransport};
+use sampan_client::{Client, HttpsTransport, crd};
 use sampan_cluster::release::{self, checksum};
 use sampan_config::Settings;
 use sampan_installer::environment::RELEASE_KEY;
@@ -13,6 +13,7 @@ use sampan_installer::runtime::Candidate;
 use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
 use sampan_types::keys::{self, UPGRADE_TRIAL_SECONDS};
+use sampan_types::reboot::RebootPlan;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::attempt::Attempts;
@@ -24,7 +25,6 @@ use super::source::{Choice, Source};
 use super::staged::Staged;
 use super::{download, quorum, runtime, unserved};
 use crate::reboot::command::refuse_during_run;
-use crate::reboot::resource::RebootPlan;
 use crate::{backup, upgrade};
 
 /// Begins the line that tells a cluster upgrade that a machine's download is over. Released versions print it too.
@@ -247,7 +247,7 @@ async fn replace(
     }
     let result = async {
         // A witness cannot read the plan, nor can an agent before the first one. An outage fails the gate.
-        if let Ok(plan) = RebootPlan::read(&client).await {
+        if let Ok(plan) = crd::singleton::<RebootPlan>(&client).await {
             refuse_during_run(&plan)?;
         }
         pass(&gate, BASELINE_TIMEOUT).await.context(

@@ -7,8 +7,9 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::nodes::is_ready;
 use sampan_client::site;
 use sampan_cluster::ha::members::MemberView;
+use sampan_types::upgrade::Status;
 
-use super::order::{Status, Subject};
+use super::order::Subject;
 
 /// In upgrade order. Agents must not be newer than servers; a leader that goes last hands over only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

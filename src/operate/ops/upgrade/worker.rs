@@ -11,11 +11,12 @@ use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Error, ListParams, Reconcile, Reconciler};
 use sampan_installer::Upgrade;
 use sampan_types::keys;
+use sampan_types::upgrade::{Order, Progress, State, Status};
 use sampan_util::{Shutdown, task};
 use serde_json::json;
 
 use super::attempt::Attempts;
-use super::order::{LEASE_NAMESPACE, Order, Progress, State, Status, Subject};
+use super::order::{LEASE_NAMESPACE, Subject};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -127,10 +128,13 @@ impl Reconcile for Orders {
         let Some(metadata) = self.worker.metadata(api).await? else {
             return Ok(());
         };
-        let status = Status::own(match Order::of(&metadata) {
-            Some(order) => Some(self.progress(order, api).await),
-            None => None,
-        });
+        let status = Status::own(
+            sampan_cluster::release::own_architecture(),
+            match Order::of(&metadata) {
+                Some(order) => Some(self.progress(order, api).await),
+                None => None,
+            },
+        );
         if Status::of(&metadata).as_ref() == Some(&status) {
             return Ok(());
         }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use sampan_types::replicated::ReplicatedVolume;
 use sampan_util::{Backoff, disk};
 
 use super::{Job, Step, Timers, Worker};
@@ -11,7 +12,6 @@ use crate::host::files::{self, StoredRecord};
 use crate::host::progress::Progress;
 use crate::host::{Error, Slot, at, setup};
 use crate::protocol::replica::{Action, Record};
-use crate::resource::ReplicatedVolume;
 
 /// A copy stays down after a disk error: long enough for the peer to take over, and in the end for a third node to replace it.
 const DISK_REST: Backoff = Backoff::new(Duration::from_secs(40), Duration::from_mins(30));

@@ -2,10 +2,11 @@
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_types::replicated::Decision;
 
 use super::Removed;
 use super::kernel::{Kernels, NODES};
-use crate::protocol::arbiter::{self, Decision, Move, Presence};
+use crate::protocol::arbiter::{self, Move, Presence};
 use crate::protocol::replica::{self, Action};
 use crate::protocol::{Device, Disk, Endpoint, Link, Mode, Report, State, Trust};
 

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use sampan_client::ObjectKey;
-use sampan_replication::resource::{MAX_BYTES, ReplicatedVolume};
+use sampan_types::replicated::{MAX_BYTES, ReplicatedVolume};
 use serde_json::json;
 
 use super::{placed, spec_for};

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::{ObjectKey, Patch};
-use sampan_replication::health::Health;
 use sampan_replication::protocol::{Mode, State};
-use sampan_replication::resource::ReplicatedVolume;
 use sampan_types::keys;
+use sampan_types::replicated::{Health, ReplicatedVolume};
 use sampan_volumes_replicated::Lag;
 use serde_json::json;
 

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::Waiter;
+use sampan_types::backup::{ClusterJob, NAME};
 use serde_json::json;
 
 use crate::operator::{Operator, RestoredVolume};
-use crate::repository::config::{BACKUP_REQUEST, ClusterJob, Config, SERVED_REQUEST};
-use crate::repository::{NAME, NAMESPACE};
+use crate::repository::NAMESPACE;
+use crate::repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST};
 use crate::task;
 
 const TIMEOUT: Duration = Duration::from_mins(2);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_types::app::workload_of;
 use serde_json::Value;
 
 use super::UndoRequest;
@@ -105,7 +106,7 @@ pub(super) fn render(
     lines.extend(sharing.describe(request, plan));
 
     for object in objects.iter().filter(|object| is_top(object)) {
-        let name = workload::of(object);
+        let name = workload_of(object);
         if plan.revert(&mut object.clone()) {
             notes.extend(workload::advice(object).map(|advice| format!("{advice}.")));
             if !workload::is_of_project(object) {

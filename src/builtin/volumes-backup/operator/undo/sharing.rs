@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use sampan_types::app::{App, AppKind, workload_of};
 use serde_json::Value;
 
 use super::UndoRequest;
 use super::workloads::is_top;
 use crate::Volume;
-use crate::app::{App, AppKind};
 use crate::plan::users::VolumeUser;
 use crate::update::undo::{UndoPlan, UndoSubject};
-use crate::update::workload;
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -141,7 +140,7 @@ fn is_own(request: &UndoRequest, objects: &[Value], user: &VolumeUser) -> bool {
             UndoSubject::Workload(name) => {
                 let mut named = objects
                     .iter()
-                    .filter(|object| is_top(object) && workload::of(object) == *name);
+                    .filter(|object| is_top(object) && workload_of(object) == *name);
                 named.any(|object| App::of(object) == *app)
             }
         }

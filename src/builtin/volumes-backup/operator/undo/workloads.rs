@@ -7,6 +7,7 @@ use sampan_api::Target;
 use sampan_api::json::Json as _;
 use sampan_api::registry::KindLocation;
 use sampan_client::{DeleteOptions, ListParams, Patch, Propagation};
+use sampan_types::app::workload_of;
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, UndoRequest};
@@ -28,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether no other workload has made it.
 pub(super) fn is_top(object: &Value) -> bool {
-    workload::of(object) == format!("{}/{}", object.text("kind"), object.name())
+    workload_of(object) == format!("{}/{}", object.text("kind"), object.name())
 }
 
 /// Fails if a workload would not take its earlier images. Adds the Jobs that have to be created again.
@@ -45,7 +46,7 @@ pub(super) fn prepare(plan: &mut UndoPlan, objects: &[Value]) -> anyhow::Result<
             .any(|claim| workload::uses_claim(object, claim))
         {
             plan.images
-                .retain(|key, _| workload::of_key(key) != workload::of(object));
+                .retain(|key, _| workload::of_key(key) != workload_of(object));
         }
     }
 
@@ -53,7 +54,7 @@ pub(super) fn prepare(plan: &mut UndoPlan, objects: &[Value]) -> anyhow::Result<
         if !plan.revert(&mut object) {
             continue;
         }
-        let name = workload::of(&object);
+        let name = workload_of(&object);
         if let Some(owner) = object.controller() {
             let kind = owner.text("kind");
             anyhow::ensure!(
@@ -100,7 +101,7 @@ enum Step {
 }
 
 fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
-    let name = workload::of(object);
+    let name = workload_of(object);
     plan.images
         .keys()
         .find(|key| workload::of_key(key) == name)?;
@@ -177,7 +178,7 @@ impl Operator {
             let own = objects
                 .iter()
                 .chain(&revisions)
-                .filter(|object| workload::of(object) == workload::of_key(key));
+                .filter(|object| workload_of(object) == workload::of_key(key));
             let named =
                 Vec::from_iter(own.flat_map(|object| workload::images([object]).into_values()));
             anyhow::ensure!(
@@ -216,7 +217,7 @@ impl Operator {
             for object in self.workloads(namespace).await? {
                 if let Some(step) = next_step(plan, &object) {
                     self.take_step(&object, step).await?;
-                    unsettled = Some(workload::of(&object));
+                    unsettled = Some(workload_of(&object));
                 }
             }
             let Some(name) = unsettled else { break };

@@ -1,8 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
+use sampan_types::backup::Consistency;
+
 use super::*;
 use crate::plan::history;
-use crate::repository::snapshot::{Consistency, latest};
+use crate::repository::snapshot::latest;
 
 const CLAIM: &str = "home/photos";
 

@@ -1,7 +1,8 @@
 #![allow(clippy::unwrap_used)]
 
+use sampan_types::backup::Consistency;
+
 use super::*;
-use crate::repository::snapshot::Consistency;
 
 const CLAIM: &str = "home/photos";
 

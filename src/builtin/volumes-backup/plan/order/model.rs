@@ -11,13 +11,13 @@ use jiff::{SignedDuration, Timestamp};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_types::backup::{Consistency, Policy, Status};
 
 use super::*;
 use crate::plan::selection::Selection;
 use crate::plan::source::Source;
 use crate::plan::{history, relocate, restore, retention};
-use crate::repository::config::{Policy, Status};
-use crate::repository::snapshot::{CLUSTER, Consistency};
+use crate::repository::snapshot::CLUSTER;
 
 const SEEDS: u64 = 150;
 const STEPS: usize = 80;

@@ -1,13 +1,14 @@
 #![allow(clippy::unwrap_used)]
 
 use jiff::Timestamp;
+use sampan_types::backup::Consistency;
 use sampan_types::keys;
 
 use super::*;
 use crate::plan::history;
 use crate::plan::selection::Selection;
 use crate::plan::source::Source;
-use crate::repository::snapshot::{CLUSTER, Consistency};
+use crate::repository::snapshot::CLUSTER;
 use crate::tests::volume;
 
 /// Snapshots, each as its lineage and its number.

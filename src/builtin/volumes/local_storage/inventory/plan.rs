@@ -7,13 +7,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::nodes::annotation;
 use sampan_config::VOLUME_TRASH_DIRECTORY as TRASH;
+use sampan_types::inventory::{DirectoryPosition, Reason, UnusedVolume, is_name, is_name_letter};
 use sampan_types::keys;
 
-use super::{Reason, UNCLAIMED_PREFIX, UnusedVolume};
+use super::UNCLAIMED_PREFIX;
 use crate::REPLACED;
 use crate::local_storage::trash::TrashedVolume;
 use crate::local_storage::{directory, is_ours, is_reclaimed};
-use crate::position::DirectoryPosition;
 
 /// What the cluster expects on a node.
 #[derive(Debug, Clone, Default)]
@@ -205,13 +205,4 @@ fn without_suffix<'a>(name: &'a str, shape: &str) -> &'a str {
         Some((stem, suffix)) if suffix.bytes().zip(shape.bytes()).all(fits) => stem,
         _ => name,
     }
-}
-
-fn is_name_letter(letter: char) -> bool {
-    matches!(letter, 'a'..='z' | '0'..='9' | '-' | '.')
-}
-
-pub(super) fn is_name(text: &str) -> bool {
-    text.starts_with(|letter: char| letter.is_ascii_alphanumeric())
-        && text.chars().all(is_name_letter)
 }

@@ -6,10 +6,10 @@ use k8s_openapi::jiff::civil::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp, ToSpan as _, Zoned};
 use serde::{Deserialize, Serialize};
 
-use super::resource::Failure;
+use crate::reboot::Failure;
 
 pub const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
-pub(super) const LENGTH: SignedDuration = SignedDuration::from_hours(2);
+pub const LENGTH: SignedDuration = SignedDuration::from_hours(2);
 /// Openings that are closer are the same one, as seen by a leader in another time zone.
 const MIN_DISTANCE: SignedDuration = SignedDuration::from_hours(48);
 
@@ -32,7 +32,7 @@ pub struct Window {
 
 impl Window {
     /// The first opening that is neither over nor used. The window is open if that is not in the future.
-    pub(super) fn next_opening(&self, now: &Zoned) -> Option<Timestamp> {
+    pub fn next_opening(&self, now: &Zoned) -> Option<Timestamp> {
         let weekday = DAYS.iter().position(|day| *day == self.day)?;
         let is_unused = |opening: Timestamp| {
             self.last_opening

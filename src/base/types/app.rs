@@ -3,10 +3,9 @@
 use std::fmt;
 
 use sampan_api::json::Json as _;
-use sampan_types::keys;
 use serde_json::Value;
 
-use crate::update::workload;
+use crate::keys;
 
 const RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
 const INSTANCE_LABEL: &str = "app.kubernetes.io/instance";
@@ -45,7 +44,7 @@ impl App {
         {
             (AppKind::Instance, instance.to_owned())
         } else {
-            (AppKind::Workload, workload::of(object))
+            (AppKind::Workload, workload_of(object))
         };
         Self {
             namespace: object.namespace().to_owned(),
@@ -69,6 +68,22 @@ impl fmt::Display for App {
             }
             AppKind::Workload => write!(out, "{name} in namespace {namespace}"),
         }
+    }
+}
+
+/// The `KIND/NAME` of the workload that has made a Pod, a ReplicaSet or a Job, or else of the object itself.
+pub fn workload_of(object: &Value) -> String {
+    let is_made = ["Pod", "ReplicaSet", "Job"].contains(&object.text("kind"));
+    let Some(owner) = object.controller().filter(|_| is_made) else {
+        return format!("{}/{}", object.text("kind"), object.name());
+    };
+    let hash = object.text("metadata.labels.pod-template-hash");
+    // A CronJob appends the minutes since 1970.
+    let is_minute = |suffix: &str| suffix.len() >= 8 && suffix.parse::<u64>().is_ok();
+    match (owner.text("kind"), owner.text("name").rsplit_once('-')) {
+        ("ReplicaSet", Some((name, suffix))) if suffix == hash => format!("Deployment/{name}"),
+        ("Job", Some((name, suffix))) if is_minute(suffix) => format!("CronJob/{name}"),
+        (kind, _) => format!("{kind}/{}", owner.text("name")),
     }
 }
 

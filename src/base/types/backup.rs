@@ -6,7 +6,6 @@ use jiff::{SignedDuration, Timestamp};
 use sampan_duration::Syntax;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 /// Of the ConfigMap, and of the Secret that nodes read.
 pub const NAME: &str = "sampan-backup";
@@ -17,6 +16,10 @@ pub const RECOVER_IN_USE: &str = "in-use";
 pub const RECOVER_LATEST: &str = "latest";
 /// The newest format of a policy or a status. No release has had to write it yet.
 const FORMAT: u64 = 1;
+/// The reasons of the events about an update with and without its snapshot.
+pub const PROTECTED: &str = "UpdateSnapshotTaken";
+pub const UNPROTECTED: &str = "UpdateSnapshotFailed";
+
 pub const POLICY: &str = "policy";
 /// When the present repository was set up.
 pub const SET_UP: &str = "set-up";

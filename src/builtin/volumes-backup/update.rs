@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::nodes::annotation;
 use sampan_client::{ObjectKey, Recorder};
-use sampan_types::backup::Policy;
+use sampan_types::backup::{PROTECTED, Policy, UNPROTECTED};
 use sampan_types::keys;
 
 use crate::Volume;
@@ -26,9 +26,6 @@ use crate::schedule::Frequency;
 
 pub use sampan_kubelet::updates::ContainerImage;
 
-/// The reasons of the events about an update with and without its snapshot.
-pub(crate) const PROTECTED: &str = "UpdateSnapshotTaken";
-pub(crate) const UNPROTECTED: &str = "UpdateSnapshotFailed";
 /// Ends the hexadecimal ID of an undo. Its snapshots are counted apart from those of updates.
 const UNDO_SUFFIX: &str = "00000000";
 const KEEP_LAST: usize = 3;

@@ -3,6 +3,7 @@
 use sampan_api::json::Json as _;
 use sampan_diagnose::backup::status_of;
 use sampan_diagnose::{Kind, Query, Source};
+use sampan_types::backup::Consistency;
 use sampan_types::keys;
 use serde_json::{Value, json};
 
@@ -25,11 +26,11 @@ pub(crate) async fn volumes(source: &Source, namespace: &str) -> Value {
 fn claim_row(claim: &Value, volumes: Option<&Value>) -> Value {
     let mut all = volumes.into_iter().flat_map(|list| list.list("items"));
     let volume = all.find(|one| one.name() == claim.text("spec.volumeName"));
-    let status = volume.map(|volume| status_of(claim, volume));
-    let backup = status.filter(Value::is_object).map(|status| {
+    let status = volume.and_then(|volume| status_of(claim, volume));
+    let backup = status.map(|status| {
         json!({
-            "bytes": status["bytes"], "time": status.time("lastSuccess"), "live": status["consistency"] == "live",
-            "failures": status.int("failures"), "error": status["error"],
+            "bytes": status.bytes, "time": status.last_success.map(jiff::Timestamp::as_second), "live": status.consistency == Some(Consistency::Live),
+            "failures": status.failures, "error": status.error,
         })
     });
     json!({

@@ -14,7 +14,7 @@ use sampan_config::Settings;
 use sampan_kubelet::pod;
 use sampan_kubelet::updates::{ContainerImage, ImageUse, UpdateHook};
 use sampan_types::app::workload_of;
-use sampan_types::backup::Consistency;
+use sampan_types::backup::{Consistency, PROTECTED, UNPROTECTED};
 use sampan_types::keys;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{timeout, timeout_at};
@@ -27,7 +27,7 @@ use crate::static_volume::excludes::Excludes;
 use crate::update::copy::{CopyRun, CopySource, TOO_SLOW, Upload};
 use crate::update::history::{self, ContainerStart, ImageHistory, Update, UpdateKind};
 use crate::update::workload::{self, Images};
-use crate::update::{PROTECTED, UNPROTECTED, max_pause, warn_unprotected};
+use crate::update::{max_pause, warn_unprotected};
 use crate::{Volume, claims_in_use, stage, uses_any};
 
 /// How long a new image waits at most, and how much of that the copy may take.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::Recorder;
+use sampan_types::backup::UNPROTECTED;
 use tokio::sync::Notify;
 
 use super::update::lock_namespace;
@@ -13,7 +14,7 @@ use crate::repository::blocking;
 use crate::repository::control::{Control, Reserve};
 use crate::repository::snapshot::Snapshot;
 use crate::update::copy::{LocalCopy, Upload};
-use crate::update::{UNPROTECTED, history, is_expired};
+use crate::update::{history, is_expired};
 
 const CHECK_INTERVAL: Duration = Duration::from_mins(10);
 /// Most undos come within this time, and then need no download.

@@ -1,9 +1,10 @@
 //! Backups that fail, and volumes that wait for a restore or a move.
 
+use sampan_types::backup::{ClusterJob, Consistency, NAME, NAMESPACE, POLICY, Policy, SET_UP};
 use sampan_types::keys;
 use serde_json::Value;
 
-use crate::backup::{parse, status_of};
+use crate::backup::{job_status, status_of};
 use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
@@ -45,12 +46,12 @@ pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
         volume.annotation(keys::RECOVER),
     ) {
         (Some(reason), _) => format!("The volume of claim {name} is held: {reason}"),
-        (None, Some(_)) => match status_of(claim, volume).text("error") {
-            "" => format!(
+        (None, Some(_)) => match status_of(claim, volume).and_then(|status| status.error) {
+            None => format!(
                 "The volume of claim {name} waits to be restored on node {}",
                 volume.annotation(keys::VOLUME_NODE).unwrap_or_default()
             ),
-            error => format!("The volume of claim {name} cannot be restored: {error}"),
+            Some(error) => format!("The volume of claim {name} cannot be restored: {error}"),
         },
         (None, None) => return Ok(None),
     };
@@ -62,54 +63,43 @@ pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
 }
 
 pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
-    let status = volume_of(reader, claim)?
-        .map(|volume| status_of(claim, volume))
-        .unwrap_or_default();
-    let last = match status
-        .text("lastSuccess")
-        .split('.')
-        .next()
-        .unwrap_or_default()
-        .trim_end_matches('Z')
-    {
-        "" => "it has no snapshot".to_owned(),
-        time => format!(
-            "its last snapshot is of {time}Z: {}, {:.1} MiB",
-            status.text("consistency"),
-            status.int("bytes") as f64 / f64::from(1 << 20)
+    let Some(status) = volume_of(reader, claim)?.and_then(|volume| status_of(claim, volume)) else {
+        return Ok(None);
+    };
+    let last = match status.last_success {
+        None => "it has no snapshot".to_owned(),
+        Some(time) => format!(
+            "its last snapshot is of {time:.0}: {}, {:.1} MiB",
+            status.consistency.map_or("", Consistency::name),
+            status.bytes.unwrap_or(0) as f64 / f64::from(1 << 20)
         ),
     };
-    let cause = match (status.text("error"), status.text("warning")) {
-        ("", "") => {
-            if !status.is_null() {
-                reader.note(last);
-            }
+    let cause = match (&status.error, &status.warning) {
+        (None, None) => {
+            reader.note(last);
             return Ok(None);
         }
-        ("", why) => format!(
+        (None, Some(why)) => format!(
             "The last snapshot of claim {} is live, not of one instant: {why}",
             claim.name()
         ),
-        (error, _) => format!("The backup of claim {} fails: {error}", claim.name()),
+        (Some(error), _) => format!("The backup of claim {} fails: {error}", claim.name()),
     };
     let mut finding = Finding::new(Layer::Storage, cause, command("backup", claim)).warning();
-    if status.has("error") {
+    if let Some(error) = &status.error {
         let own = format!("claim/{}/{}", claim.namespace(), claim.name());
-        finding = finding.keyed(key(status.text("error"), &own));
+        finding = finding.keyed(key(error, &own));
     }
-    Ok(Some(finding.with(last).with(format!(
-        "failures since: {}",
-        status.int("failures")
-    ))))
+    Ok(Some(
+        finding
+            .with(last)
+            .with(format!("failures since: {}", status.failures)),
+    ))
 }
 
 /// Not a gap if it cannot be read: most users may not, and most diagnoses do not depend on it.
 pub(super) fn config<'a>(reader: &Reader<'a>) -> Option<&'a Value> {
-    let query = crate::Query::Get(
-        Kind::ConfigMap,
-        "kube-system".to_owned(),
-        "sampan-backup".to_owned(),
-    );
+    let query = crate::Query::Get(Kind::ConfigMap, NAMESPACE.to_owned(), NAME.to_owned());
     let fact = reader.fact(&query, crate::reader::Need::Detail);
     fact.ok()?.as_ref().ok()
 }
@@ -118,16 +108,13 @@ pub(super) fn of_cluster(reader: &Reader<'_>, _: &Value) -> Outcome {
     Ok(config(reader).and_then(|config| failed_jobs(config).into_iter().next()))
 }
 
-fn record_in(config: &Value, key: &str) -> Value {
-    let name = format!("key {key} of ConfigMap kube-system/sampan-backup");
-    parse(&name, config["data"][key].as_str())
-}
-
 /// Backups go on without a policy, but the repository grows.
 fn lost_policy(config: &Value) -> Option<Finding> {
-    let policy = record_in(config, "policy");
-    let is_missing = policy.is_null() && config.has("data.set-up");
-    if !is_missing && !policy.has("error") && policy["isLost"] != true {
+    let is_lost = match config["data"][POLICY].as_str() {
+        Some(text) => Policy::parse(text).is_lost,
+        None => config["data"].has(SET_UP),
+    };
+    if !is_lost {
         return None;
     }
     let finding = Finding::new(
@@ -139,35 +126,45 @@ fn lost_policy(config: &Value) -> Option<Finding> {
 }
 
 pub(super) fn failed_jobs(config: &Value) -> Vec<Finding> {
-    let status_of = |job: &str| record_in(config, job);
     let jobs = [
-        ("setup", "Setting up the backup repository", "sampan status"),
-        ("cluster", "The cluster's backup", "sampan backup"),
         (
-            "check",
+            ClusterJob::Setup,
+            "Setting up the backup repository",
+            "sampan status",
+        ),
+        (ClusterJob::Backup, "The cluster's backup", "sampan backup"),
+        (
+            ClusterJob::Check,
             "The check of the backup repository",
             "sampan backup check",
         ),
         (
-            "prune",
+            ClusterJob::Prune,
             "Pruning the backup repository",
             "sampan backup prune",
         ),
-        ("offsite", "The off-site copy", "sampan backup offsite"),
         (
-            "offsite-check",
+            ClusterJob::Offsite,
+            "The off-site copy",
+            "sampan backup offsite",
+        ),
+        (
+            ClusterJob::OffsiteCheck,
             "The maintenance of the off-site repository",
             "sampan backup offsite --check",
         ),
     ];
-    let failure = |(job, what, next): (&str, &str, &str)| {
-        let status = status_of(job);
-        let error = status["error"].as_str()?;
-        let key = match error == status_of("cluster").text("error") {
-            true => key(error, "cluster"),
-            false => format!("backup/{job}"),
+    let failure = |(job, what, next): (ClusterJob, &str, &str)| {
+        let status = job_status(config, job);
+        let error = status.error.as_ref()?;
+        let key = if status.error == job_status(config, ClusterJob::Backup).error {
+            key(error, "cluster")
+        } else {
+            format!("backup/{}", job.name())
         };
-        let last = status["lastSuccess"].as_str().unwrap_or("never");
+        let last = status
+            .last_success
+            .map_or("never".to_owned(), |time| time.to_string());
         let finding = Finding::new(Layer::Storage, format!("{what} fails: {error}"), next);
         let finding = finding.keyed(key).warning();
         Some(finding.with(format!("last success: {last}")))

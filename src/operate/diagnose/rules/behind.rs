@@ -13,20 +13,17 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let Some(volume) = volume_of(reader, claim)? else {
         return Ok(None);
     };
-    let status = status_of(claim, volume);
-    let newer = &status["newerSnapshot"];
-    if newer.is_null() {
+    let Some(newer) = status_of(claim, volume).and_then(|status| status.newer_snapshot) else {
         return Ok(None);
-    }
+    };
 
     let name = claim.name();
     let keep = format!("{} --as-newest", command("backup", claim));
-    let finding = match check_name(newer.text("id")) {
+    let finding = match check_name(&newer.id) {
         Ok(id) => {
-            let time = newer.text("time").split('.').next().unwrap_or_default();
             let cause = format!(
-                "The volume of claim {name} may be older than its snapshot {id} of {}Z, as after its disk was put back from an image. To keep the present data, run `{keep}`; or return to the snapshot",
-                time.trim_end_matches('Z')
+                "The volume of claim {name} may be older than its snapshot {id} of {:.0}, as after its disk was put back from an image. To keep the present data, run `{keep}`; or return to the snapshot",
+                newer.time
             );
             let restore = format!("{} --snapshot {id}", command("restore", claim));
             Finding::new(Layer::Storage, cause, restore)

@@ -1,6 +1,10 @@
 //! Where a claim's data is, if the claim does not have it: in a trash, in an unclaimed directory, or in the repository.
 
+use jiff::Timestamp;
+use sampan_client::Resource as _;
+use sampan_types::inventory::{Inventory, Reason, UnusedVolume};
 use sampan_types::keys;
+use sampan_types::replicated::{Phase, ReplicatedVolume};
 use serde_json::Value;
 
 use super::backup::{self, volume_of};
@@ -8,7 +12,7 @@ use super::claim::claim_names;
 use crate::backup::status_of;
 use crate::facts::Query;
 use crate::json::Json;
-use crate::kind::{Kind, check_name};
+use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader};
 use crate::report::Finding;
 
@@ -26,8 +30,7 @@ enum Standing {
 
 struct DataCopy {
     standing: Standing,
-    /// RFC 3339, or empty.
-    time: String,
+    time: Option<Timestamp>,
     /// Completes "the data is".
     place: String,
     command: String,
@@ -57,25 +60,28 @@ fn copies(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<DataCopy> {
     let restore = restore_command(namespace, name);
     let mut all = Vec::new();
     for node in list(reader, Kind::Node) {
-        let inventory: Value =
-            serde_json::from_str(node.annotation(keys::UNUSED_VOLUMES).unwrap_or_default())
-                .unwrap_or_default();
+        let inventory = Inventory::parse(
+            node.name(),
+            node.annotation(keys::UNUSED_VOLUMES).unwrap_or_default(),
+        );
         let own = inventory
-            .list("volumes")
+            .volumes
             .iter()
-            .filter(|volume| volume.text("claim") == claim);
-        all.extend(own.filter_map(|volume| on_node(node, volume, &restore)));
+            .filter(|volume| volume.claim == claim);
+        all.extend(own.map(on_node));
     }
     for volume in list(reader, Kind::ReplicatedVolume) {
-        if volume.text("spec.claim") == claim && volume.text("status.phase") == "Trashed" {
-            let is_replaced = volume.at("status.replaced") == true;
+        if let Ok(volume) = ReplicatedVolume::from_tree(volume)
+            && volume.spec.claim == claim
+            && volume.status.phase == Phase::Trashed
+        {
             all.push(DataCopy {
-                standing: if is_replaced {
+                standing: if volume.status.replaced {
                     Standing::Replaced
                 } else {
                     Standing::Lost
                 },
-                time: volume.text("status.trashedAt").to_owned(),
+                time: volume.status.trashed_at.as_ref().map(|time| time.0),
                 place: format!("in the trash, as the replicated volume {}", volume.name()),
                 command: format!("{restore} --from-trash {}", volume.name()),
             });
@@ -85,35 +91,27 @@ fn copies(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<DataCopy> {
     all
 }
 
-/// `None` if the node's report would put anything but names into the command.
-fn on_node(node: &Value, volume: &Value, restore: &str) -> Option<DataCopy> {
-    let mut command = format!(
-        "{restore} --from-trash {}",
-        check_name(volume.text("id")).ok()?
-    );
-    if volume.has("toClaim") {
-        command += &format!(" --to-claim {}", check_name(volume.text("toClaim")).ok()?);
-    }
-    let (standing, state) = match volume.text("reason") {
-        "trashed" => (Standing::Lost, "in the trash"),
-        "replaced" => (Standing::Replaced, "set aside"),
-        _ => (Standing::Lost, "unclaimed"),
-    };
-    Some(DataCopy {
-        standing,
-        time: volume.text("since").to_owned(),
+fn on_node(volume: &UnusedVolume) -> DataCopy {
+    DataCopy {
+        standing: if volume.reason == Reason::Replaced {
+            Standing::Replaced
+        } else {
+            Standing::Lost
+        },
+        time: Some(volume.since),
         place: format!(
-            "{state} on node {}, in {}",
-            node.name(),
-            volume.text("path")
+            "{} on node {}, in {}",
+            volume.reason.state(),
+            volume.node,
+            volume.path.display()
         ),
-        command,
-    })
+        command: volume.command(),
+    }
 }
 
 /// Only the repository knows its snapshots, but the daily prune records the deleted volumes that have some.
 fn of_deleted_volume(reader: &Reader<'_>, namespace: &str, name: &str) -> Option<DataCopy> {
-    let deleted = backup::config(reader)?["data"]["deleted-volumes"].as_str()?;
+    let deleted = backup::config(reader)?["data"][sampan_types::backup::DELETED].as_str()?;
     let deleted: serde_json::Map<String, Value> = serde_json::from_str(deleted).ok()?;
     let claim = format!("{namespace}/{name}");
     let (volume, _) = deleted
@@ -121,7 +119,7 @@ fn of_deleted_volume(reader: &Reader<'_>, namespace: &str, name: &str) -> Option
         .find(|(_, volume)| volume.text("claim") == claim)?;
     Some(DataCopy {
         standing: Standing::Snapshot,
-        time: String::new(),
+        time: None,
         place: format!("in the repository, in the snapshots of volume {volume}"),
         command: restore_command(namespace, name),
     })
@@ -176,12 +174,16 @@ pub(super) fn for_missing_directory(
 
     let mut all = copies(reader, claim.namespace(), claim.name());
     let status = status_of(claim, volume);
-    all.extend(status["lastSuccess"].as_str().map(|time| DataCopy {
-        standing: Standing::Snapshot,
-        time: time.to_owned(),
-        place: format!("in the repository, in the snapshot of {time}"),
-        command: restore_command(claim.namespace(), claim.name()),
-    }));
+    all.extend(
+        status
+            .and_then(|status| status.last_success)
+            .map(|time| DataCopy {
+                standing: Standing::Snapshot,
+                time: Some(time),
+                place: format!("in the repository, in the snapshot of {time}"),
+                command: restore_command(claim.namespace(), claim.name()),
+            }),
+    );
     if all.is_empty() {
         return finding;
     }

@@ -5,13 +5,16 @@ use jiff::tz::TimeZone;
 use sampan_api::cron::Schedule;
 use sampan_ingress::issuing::{HostStatus, STATUS};
 use sampan_reasons::checks::{OTHER_NODES, Severity};
+use sampan_types::backup::{ClusterJob, Status};
+use sampan_types::certificate::Notice;
 use sampan_types::keys;
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{
     backup, certificates, cluster, host_data, is_listable, kubectl, lost_writes, node, units,
 };
-use crate::backup::{is_opted_out, status_of};
+use crate::backup::{is_opted_out, job_status, status_of};
 use crate::json::Json;
 use crate::kind::{Kind, SUBJECTS, Subject, WORKLOADS};
 use crate::problems::MOUNTS_CHECK;
@@ -155,27 +158,28 @@ impl<'a> Outlook<'_, 'a> {
         let scheduled = interval_of(config.text("data.schedule"), reader.facts.now).unwrap_or(DAY);
         let created = config.time("metadata.creationTimestamp");
         let enabled = config.time("data.set-up").or(created);
-        let overdue = |what: String, next: String, status: &Value, start: Option<i64>, interval| {
-            let last = status.time("lastSuccess");
-            let due = last.or(start)?.saturating_add(interval);
-            let late = due.saturating_add(MIN_BACKUP_DELAY.max(interval / 2));
-            let history = match certificates::date(last) {
-                Some(time) => format!("the last one succeeded at {time}"),
-                None => "none has succeeded yet".to_owned(),
+        let overdue =
+            |what: String, next: String, status: &Status, start: Option<i64>, interval| {
+                let last = status.last_success.map(Timestamp::as_second);
+                let due = last.or(start)?.saturating_add(interval);
+                let late = due.saturating_add(MIN_BACKUP_DELAY.max(interval / 2));
+                let history = match certificates::date(last) {
+                    Some(time) => format!("the last one succeeded at {time}"),
+                    None => "none has succeeded yet".to_owned(),
+                };
+                let finding = Finding::new(
+                    Layer::Storage,
+                    format!("{what} is overdue: {history}"),
+                    next,
+                );
+                (late < reader.facts.now)
+                    .then(|| finding.keyed("backup/overdue").warning().since(Some(due)))
             };
-            let finding = Finding::new(
-                Layer::Storage,
-                format!("{what} is overdue: {history}"),
-                next,
-            );
-            (late < reader.facts.now)
-                .then(|| finding.keyed("backup/overdue").warning().since(Some(due)))
-        };
 
-        let status: Value = serde_json::from_str(config.text("data.cluster")).unwrap_or_default();
+        let status = job_status(config, ClusterJob::Backup);
         let (what, next) = ("The cluster's backup".into(), "sudo sampan backup".into());
         if self.namespace.is_empty()
-            && !status.has("error")
+            && status.error.is_none()
             && let Some(finding) = overdue(what, next, &status, enabled, scheduled)
         {
             self.add(None, finding);
@@ -193,7 +197,7 @@ impl<'a> Outlook<'_, 'a> {
             );
             let is_ephemeral = claim.controller().is_some_and(|one| one["kind"] == "Pod");
             let is_covered =
-                !status.is_null() || (is_local && !is_ephemeral && !is_opted_out(claim));
+                status.is_some() || (is_local && !is_ephemeral && !is_opted_out(claim));
             if !is_covered || self.broken_layer(&subject).is_some() {
                 continue;
             }
@@ -201,7 +205,8 @@ impl<'a> Outlook<'_, 'a> {
             let start = volume.time("metadata.creationTimestamp").max(enabled);
             let interval = own_interval(claim).unwrap_or(scheduled);
             let next = backup::command("backup", claim);
-            if let Some(finding) = overdue(what, next, &status, start, interval) {
+            if let Some(finding) = overdue(what, next, &status.unwrap_or_default(), start, interval)
+            {
                 self.add(Some(subject), finding);
             }
         }
@@ -209,10 +214,9 @@ impl<'a> Outlook<'_, 'a> {
 
     fn expiry_notices(&mut self) {
         for notice in self.objects(Kind::ExpiringCertificate) {
-            let spec = &notice["spec"];
-            let mut finding =
-                Finding::new(Layer::Config, spec.text("message"), spec.text("command"));
-            if spec["expired"] != true {
+            let spec = Notice::deserialize(&notice["spec"]).unwrap_or_default();
+            let mut finding = Finding::new(Layer::Config, spec.message, spec.command);
+            if !spec.expired {
                 finding = finding.warning();
             }
             self.add(None, finding.keyed(format!("expiry/{}", notice.name())));
@@ -275,11 +279,7 @@ impl<'a> Outlook<'_, 'a> {
 
 fn own_interval(claim: &Value) -> Option<i64> {
     let text = claim.annotation(keys::BACKUP_INTERVAL)?;
-    let text = text.trim().to_ascii_lowercase();
-    let interval = sampan_duration::parse(&text, sampan_duration::Syntax::Extended).ok()?;
-    i64::try_from(interval.as_secs())
-        .ok()
-        .filter(|seconds| *seconds >= 60)
+    Some(sampan_types::backup::interval(text)?.as_secs())
 }
 
 /// The longest time between two runs of a cron schedule.

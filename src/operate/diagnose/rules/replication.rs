@@ -1,6 +1,8 @@
 //! Replicated volumes that cannot be used, or have only one current copy.
 
+use sampan_client::Resource as _;
 use sampan_types::keys;
+use sampan_types::replicated::{Health, ReplicatedVolume};
 use serde_json::Value;
 
 use super::backup::volume_of;
@@ -10,14 +12,14 @@ use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
 
 pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
-    with_health(reader, claim, "Unavailable")
+    with_health(reader, claim, Health::Unavailable, "unavailable")
 }
 
 pub(super) fn degraded(reader: &Reader<'_>, claim: &Value) -> Outcome {
-    Ok(with_health(reader, claim, "Degraded")?.map(Finding::warning))
+    Ok(with_health(reader, claim, Health::Degraded, "degraded")?.map(Finding::warning))
 }
 
-fn with_health(reader: &Reader<'_>, claim: &Value, health: &str) -> Outcome {
+fn with_health(reader: &Reader<'_>, claim: &Value, health: Health, adjective: &str) -> Outcome {
     let persistent = volume_of(reader, claim)?.filter(|one| {
         one.annotation("pv.kubernetes.io/provisioned-by") == Some(keys::REPLICATED_PROVISIONER)
     });
@@ -27,7 +29,8 @@ fn with_health(reader: &Reader<'_>, claim: &Value, health: &str) -> Outcome {
     };
     let Some(volume) = reader
         .get(Kind::ReplicatedVolume, "", name)?
-        .filter(|one| one.text("status.health") == health)
+        .and_then(|volume| ReplicatedVolume::from_tree(volume).ok())
+        .filter(|volume| volume.status.health == health)
     else {
         return Ok(None);
     };
@@ -35,17 +38,20 @@ fn with_health(reader: &Reader<'_>, claim: &Value, health: &str) -> Outcome {
     let cause = format!(
         "The replicated volume of claim {} is {}: {}",
         claim.name(),
-        health.to_lowercase(),
-        volume.text("status.message")
+        adjective,
+        volume.status.message
     );
     let next = volume
-        .at("status.remedy")
-        .as_str()
+        .status
+        .remedy
+        .as_deref()
         .unwrap_or("kubectl get replicatedvolumes");
-    let [primary, standby] = ["primary", "standby"]
-        .map(|role| volume.at("status.replication.assignment")[role].text("node"));
+    let [primary, standby] = volume
+        .state()
+        .map(|state| state.assignment.nodes())
+        .unwrap_or_default();
     // A problem of its own, so that an owner who has heard of the wait also gets the command that ends it.
-    let kind = if volume.at("status.stuck") == true {
+    let kind = if volume.status.stuck {
         "switchover"
     } else {
         "replication"

@@ -1,5 +1,6 @@
 //! An app that breaks soon after an update. Its node has recorded both versions in an event, which lasts for an hour.
 
+use sampan_types::backup::{PROTECTED, UNPROTECTED};
 use sampan_types::keys;
 use serde_json::Value;
 
@@ -8,9 +9,6 @@ use crate::kind::{Kind, Subject};
 use crate::problems::Problem;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-
-const PROTECTED: &str = "UpdateSnapshotTaken";
-const UNPROTECTED: &str = "UpdateSnapshotFailed";
 
 /// An update that has gone on without a snapshot of this claim, even if the app works.
 pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {

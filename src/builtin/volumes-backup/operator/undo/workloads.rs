@@ -8,11 +8,12 @@ use sampan_api::json::Json as _;
 use sampan_api::registry::KindLocation;
 use sampan_client::{DeleteOptions, ListParams, Patch, Propagation};
 use sampan_types::app::workload_of;
+use sampan_types::backup::PROTECTED;
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, UndoRequest};
 use crate::update::undo::{UndoPlan, UpdateChoice};
-use crate::update::{PROTECTED, workload};
+use crate::update::workload;
 
 /// Each before the kinds that it makes.
 const KINDS: [&str; 7] = [

@@ -17,16 +17,17 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::nodes::annotation;
 use sampan_client::{ObjectKey, Recorder};
-use sampan_types::backup::{PROTECTED, Policy, UNPROTECTED};
+use sampan_types::backup::{Policy, UNPROTECTED};
 use sampan_types::keys;
 
 use crate::Volume;
 use crate::repository::snapshot::Snapshot;
 use crate::schedule::Frequency;
+use history::UpdateKind;
 
 pub use sampan_kubelet::updates::ContainerImage;
 
-/// Ends the hexadecimal ID of an undo. Its snapshots are counted apart from those of updates.
+/// Ends the hexadecimal ID of an undo. Version 0.5 knows the snapshots of an undo only by that.
 const UNDO_SUFFIX: &str = "00000000";
 const KEEP_LAST: usize = 3;
 const KEEP_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
@@ -42,12 +43,13 @@ enum RetentionClass {
 impl RetentionClass {
     /// Version 0.5 stored no `update` with a snapshot.
     fn of(id: &str, update: Option<&history::Update>) -> Self {
-        if id.ends_with(UNDO_SUFFIX) {
-            Self::Undo
-        } else if update.is_none_or(|update| update.attempt.is_first()) {
-            Self::FirstAttempt
-        } else {
-            Self::LaterAttempt
+        match update {
+            None if id.ends_with(UNDO_SUFFIX) => Self::Undo,
+            Some(update) if matches!(update.kind, UpdateKind::PendingUndo | UpdateKind::Undo) => {
+                Self::Undo
+            }
+            Some(update) if !update.attempt.is_first() => Self::LaterAttempt,
+            _ => Self::FirstAttempt,
         }
     }
 }

@@ -17,25 +17,43 @@ use super::updates::{image_lines, present_images};
 const WITHDRAWN: &str = "withdrawn";
 
 /// The value of [`keys::COMPOSE_PENDING_UPDATE`]: the update's ID, and then a line for each image from before it.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct UpdateMarker(String);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UpdateMarker {
+    id: String,
+    before: String,
+    is_withdrawn: bool,
+}
 
 impl UpdateMarker {
     pub(super) fn new(id: &str, before: &Images) -> Self {
-        Self(format!("{id}\n{}", image_lines(before)))
+        Self::parse(&format!("{id}\n{}", image_lines(before)))
     }
 
-    fn id(&self) -> &str {
-        self.0.lines().next().unwrap_or_default()
+    fn parse(text: &str) -> Self {
+        let (id, rest) = text.split_once('\n').unwrap_or((text, ""));
+        let before = rest.strip_suffix(WITHDRAWN);
+        Self {
+            id: id.to_owned(),
+            before: before.unwrap_or(rest).to_owned(),
+            is_withdrawn: before.is_some(),
+        }
+    }
+
+    fn text(&self) -> String {
+        let end = if self.is_withdrawn { WITHDRAWN } else { "" };
+        format!("{}\n{}{end}", self.id, self.before)
     }
 
     fn withdrawn(&self) -> Self {
-        Self(format!("{}{WITHDRAWN}", self.0.trim_end_matches(WITHDRAWN)))
+        Self {
+            is_withdrawn: true,
+            ..self.clone()
+        }
     }
 
     /// Whether an image has changed since, so that the snapshot may be needed.
     fn has_begun(&self, present: &Images) -> bool {
-        let before = Vec::from_iter(self.0.lines());
+        let before = Vec::from_iter(self.before.lines());
         image_lines(present)
             .lines()
             .any(|line| !before.contains(&line))
@@ -48,7 +66,7 @@ impl Session {
             "Namespace",
             &self.namespace,
             keys::COMPOSE_PENDING_UPDATE,
-            Some(&marker.0),
+            Some(&marker.text()),
         )
         .await
     }
@@ -76,7 +94,7 @@ impl Session {
         let Some(text) = record.annotation(keys::COMPOSE_PENDING_UPDATE) else {
             return Ok(());
         };
-        let marker = UpdateMarker(text.to_owned());
+        let marker = UpdateMarker::parse(text);
         if marker.has_begun(&present_images(&record, &self.workloads().await?)) {
             return self.swap_marker(Some(&marker), None).await.map(drop);
         }
@@ -93,7 +111,7 @@ impl Session {
         volumes.retain(|volume| volume.claim.namespace == self.namespace);
         let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
         let (protected, obstacles) = self.operator.protectable(&claims).await;
-        if !self.operator.withdraw(&protected, marker.id()).await {
+        if !self.operator.withdraw(&protected, &marker.id).await {
             return Err(CommandError::InterruptedUpdate);
         }
         for obstacle in &obstacles {
@@ -115,15 +133,18 @@ impl Session {
     ) -> Result<bool> {
         loop {
             let record = self.record().await?;
-            if record.annotation(keys::COMPOSE_PENDING_UPDATE)
-                != expected.map(|marker| marker.0.as_str())
+            if record
+                .annotation(keys::COMPOSE_PENDING_UPDATE)
+                .map(UpdateMarker::parse)
+                .as_ref()
+                != expected
             {
                 return Ok(false);
             }
             let metadata = json!({
                 "name": self.namespace,
                 "resourceVersion": record.text("metadata.resourceVersion"),
-                "annotations": {keys::COMPOSE_PENDING_UPDATE: new.map(|marker| &marker.0)},
+                "annotations": {keys::COMPOSE_PENDING_UPDATE: new.map(UpdateMarker::text)},
             });
             let patch = json!({"kind": "Namespace", "metadata": metadata});
             match self.write(Write::Merge, &patch).await {
@@ -143,12 +164,13 @@ mod tests {
     #[test]
     fn an_update_counts_as_interrupted_only_while_the_old_images_are_in_place() {
         let images = |name| Images::from([("Job/web/web".to_owned(), ContainerImage::named(name))]);
-        let pending = UpdateMarker("7f\nJob/web/web=app:1\n".into());
-        let withdrawn = UpdateMarker("7f\nJob/web/web=app:1\nwithdrawn".into());
+        let pending = UpdateMarker::parse("7f\nJob/web/web=app:1\n");
+        let withdrawn = UpdateMarker::parse("7f\nJob/web/web=app:1\nwithdrawn");
         assert_eq!(UpdateMarker::new("7f", &images("app:1")), pending);
 
         for marker in [&pending, &withdrawn] {
-            assert_eq!(marker.id(), "7f");
+            assert_eq!(marker.id, "7f");
+            assert_eq!(UpdateMarker::parse(&marker.text()), *marker);
             assert_eq!(marker.withdrawn(), withdrawn);
             assert!(!marker.has_begun(&images("app:1")));
             assert!(marker.has_begun(&images("app:2")));

@@ -59,7 +59,7 @@ pub(crate) struct Meta {
     pub(crate) owners: Vec<String>,
     /// Whether one of the owners controls it.
     pub(crate) controlled: bool,
-    deleting: bool,
+    pub(crate) deleting: bool,
     /// The byte range of the `managedFields` value.
     managed: Option<Range<usize>>,
 }
@@ -131,7 +131,7 @@ impl Meta {
 
 pub(crate) struct Entry {
     object: Bytes,
-    meta: Meta,
+    pub(crate) meta: Meta,
     /// Unique among the entries of its cache.
     number: u64,
     decoded: Arc<Decoded>,

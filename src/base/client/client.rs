@@ -9,8 +9,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-pub use crate::resource::Resource;
 use crate::transport::{Body, Error, List, Request, Transport, WatchStream, optional};
+
+pub use crate::resource::Resource;
 
 /// The resource behind a type.
 pub fn resource_of<K: Resource>() -> GroupVersionResource {
@@ -176,7 +177,7 @@ impl DeleteOptions {
 /// An API client for one identity; cheap to clone.
 #[derive(Clone)]
 pub struct Client {
-    transport: Arc<dyn Transport>,
+    pub(crate) transport: Arc<dyn Transport>,
     field_manager: Option<Arc<str>>,
 }
 

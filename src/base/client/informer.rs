@@ -161,12 +161,31 @@ fn advance<'a>(
 
 /// A view on an informer's cache. Objects are shared: never expect to change one. They have no `managedFields`.
 pub struct Lister<K> {
-    cache: Arc<Cache>,
+    pub(crate) cache: Arc<Cache>,
     scope: Shutdown,
     kind: PhantomData<fn() -> K>,
 }
 
 impl<K> Lister<K> {
+    pub fn is_synced(&self) -> bool {
+        self.cache.current().synced
+    }
+
+    /// Returns once the condition holds, checking at each change, or at shutdown.
+    pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
+        let mut progress = self.cache.progress();
+        while !condition(self) && advance(&mut progress, &self.scope).await {}
+    }
+
+    /// Returns once the first list has arrived, or at shutdown.
+    pub async fn synced(&self) {
+        self.wait_until(Self::is_synced).await;
+    }
+
+    pub(crate) fn untyped(&self) -> Lister<()> {
+        Lister::new(Arc::clone(&self.cache), self.scope.clone())
+    }
+
     fn new(cache: Arc<Cache>, scope: Shutdown) -> Self {
         Self {
             cache,
@@ -194,16 +213,6 @@ impl<K: Resource> Lister<K> {
     /// The object's bytes as the server sent them.
     pub fn get_bytes(&self, key: &ObjectKey) -> Option<Bytes> {
         Some(self.cache.get(key)?.object().clone())
-    }
-
-    /// A marker for the cache's current state.
-    pub fn mark(&self) -> u64 {
-        self.cache.mark()
-    }
-
-    /// Whether the object was added or changed since [`Lister::mark`] returned `mark`.
-    pub fn has_changed(&self, key: &ObjectKey, mark: u64) -> bool {
-        self.cache.has_changed(key, mark)
     }
 
     /// In order of namespace and name.
@@ -261,27 +270,12 @@ impl<K: Resource> Lister<K> {
         decode_all(&self.cache.by_owner(uid))
     }
 
-    pub fn is_synced(&self) -> bool {
-        self.cache.current().synced
-    }
-
-    /// Returns once the first list has arrived, or at shutdown.
-    pub async fn synced(&self) {
-        self.wait_until(Self::is_synced).await;
-    }
-
     /// Returns once the cache has reached this revision, or at shutdown. A writer waits here before it reads the cache
     /// again. The revision must be that of a write to an object of this cache; any other may be reached only with the
     /// next bookmark.
     pub async fn wait_for(&self, revision: u64) {
         self.wait_until(|lister| lister.cache.current().revision >= revision)
             .await;
-    }
-
-    /// Returns once the condition holds, checking at each change, or at shutdown.
-    pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        let mut progress = self.cache.progress();
-        while !condition(self) && advance(&mut progress, &self.scope).await {}
     }
 
     /// Calls the handler for every existing object, then for each change. It runs inline with the watch: it may read

@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`transport`] is the interface to the API server, [`client`] the typed calls on it, [`informer`] the
 //! shared caches ([`cache`] stores them, [`reflector`] feeds them), [`queue`] the work queue, [`recorder`] the event
-//! recorder. [`claims`] resolves a pod's ResourceClaims. [`reconciler`] is the loop of a small controller, and
+//! recorder. [`claims`] resolves a pod's ResourceClaims. [`runtime`] runs controllers, and [`reconciler`] small ones, and
 //! [`nodes`] has the Node helpers of such controllers. On an agent, [`node_transport`] and [`shared_watches`] keep the
 //! traffic low, and [`traffic`] counts it. A command waits for a change with a [`Waiter`]; [`crd`] defines custom resources.
 
@@ -13,16 +13,19 @@ pub mod crd;
 mod decode;
 pub mod https;
 pub mod informer;
+pub mod json;
 pub mod key;
 pub mod kubeconfig;
 pub mod node_transport;
 pub mod node_trust;
 pub mod nodes;
+pub mod objects;
 pub mod queue;
 pub mod reconciler;
 pub mod recorder;
 pub mod reflector;
 mod resource;
+pub mod runtime;
 pub mod shared_watches;
 pub mod site;
 #[cfg(any(test, feature = "testing"))]
@@ -31,6 +34,7 @@ pub mod traffic;
 pub mod transport;
 pub mod volume_claims;
 mod waiter;
+pub mod warnings;
 
 pub use client::{Client, DeleteOptions, ListParams, Patch, Preconditions, Propagation, Resource};
 pub use https::{Credentials, HttpsTransport};

@@ -6,7 +6,9 @@
 mod store;
 mod tree;
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
@@ -29,6 +31,7 @@ struct Inner {
     store: Store,
     requests: Vec<String>,
     failures: Vec<(Verb, String, Error)>,
+    delays: HashMap<String, Duration>,
 }
 
 impl FakeServer {
@@ -58,6 +61,11 @@ impl FakeServer {
         self.inner()
             .failures
             .push((verb, resource.to_owned(), error.into()));
+    }
+
+    /// Later watches of this plural take this long for each event.
+    pub fn delay_events(&self, resource: &str, delay: Duration) {
+        self.inner().delays.insert(resource.to_owned(), delay);
     }
 
     /// Ends all watches; clients resume from where they were.
@@ -136,12 +144,20 @@ impl FakeServer {
         }
         let version = request.options.resource_version.clone();
         let from = version.as_deref().unwrap_or("0").parse().unwrap_or(0);
+        let delay = self
+            .inner()
+            .delays
+            .get(&*request.target.resource.resource)
+            .copied();
         let (sender, receiver) = mpsc::unbounded_channel();
         self.inner()
             .store
             .watch(request.target, request.options, from, sender)?;
-        let events = stream::unfold(receiver, |mut receiver| async move {
+        let events = stream::unfold(receiver, move |mut receiver| async move {
             let event = receiver.recv().await?;
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
             Some((Ok(event), receiver))
         });
         Ok(events.boxed())

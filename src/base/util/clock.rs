@@ -37,6 +37,10 @@ impl Clock {
         }
     }
 
+    pub fn timestamp(&self) -> jiff::Timestamp {
+        self.now().try_into().unwrap_or_default()
+    }
+
     /// Advances a manual clock; does nothing for the system clock.
     pub fn advance(&self, by: Duration) {
         if let Some(millis) = &self.0 {

@@ -21,6 +21,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use sampan_client::client::target_of;
+use sampan_client::warnings::Warnings;
 use sampan_client::{
     Client, DeleteOptions, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder,
 };
@@ -33,7 +34,6 @@ use self::command::{HelmError, Invocation};
 use self::options::Options;
 use self::resources::{HelmChart, HelmChartConfig};
 use crate::SYSTEM_NAMESPACE;
-use crate::warnings::Warnings;
 
 pub use self::resources::ensure_definitions;
 

@@ -7,7 +7,6 @@ pub mod helm;
 pub mod manifests;
 mod redact;
 pub mod servicelb;
-pub mod warnings;
 
 const SYSTEM_NAMESPACE: &str = "kube-system";
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sampan_api::{Registry, Target};
+use sampan_client::warnings::Warnings;
 use sampan_client::{
     Client, DeleteOptions, Error, Patch, Propagation, Reconcile, Reconciler, Recorder,
 };
@@ -26,7 +27,6 @@ use self::files::{Scan, Watches};
 use self::inventory::{Entry, Inventory, ObjectId};
 use self::parse::{Document, Problem};
 use crate::redact::Redactor;
-use crate::warnings::Warnings;
 
 /// How long an object must be absent from every file. Editors and `git checkout` remove files for a moment.
 const PRUNE_DELAY: Duration = Duration::from_secs(10);

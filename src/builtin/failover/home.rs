@@ -9,7 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use sampan_api::link;
 use sampan_client::crd::modify;
-use sampan_client::{Change, Error, Lister, ObjectKey, Queue, site};
+use sampan_client::{Change, Error, Lister, ObjectKey, Queue, runtime, site};
 use sampan_scheduler::home::{HomeWorkload, WorkloadId};
 use sampan_util::Backoff;
 use serde_json::{Value, json};
@@ -43,18 +43,10 @@ async fn record_all(cluster: &Cluster) {
         }
     });
 
-    while let Some(key) = queue.next().await {
-        match record(cluster, cluster.pods.get_key(&key)).await {
-            Ok(()) => queue.forget(&key),
-            Err(error) => {
-                if queue.failures(&key) > 4 {
-                    tracing::warn!(pod = %key, %error, "cannot record that a workload runs at home; retrying");
-                }
-                queue.add_rate_limited(key.clone());
-            }
-        }
-        queue.done(&key);
-    }
+    runtime::work_in_turn("home-workloads", &queue, |key| {
+        record(cluster, cluster.pods.get_key(key))
+    })
+    .await;
 }
 
 /// Writes once for each workload, unless the recorded node is no longer at home.

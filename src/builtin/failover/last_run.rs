@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::crd::modify;
-use sampan_client::{Change, Client, Error, ObjectKey, Queue};
+use sampan_client::{Change, Client, Error, ObjectKey, Queue, runtime};
 use sampan_util::Backoff;
 
 use crate::controller::Cluster;
@@ -29,18 +29,10 @@ pub(crate) async fn run(cluster: &Cluster) {
         }
     });
 
-    while let Some(key) = queue.next().await {
-        match record(&cluster.client, cluster.pods.get_key(&key)).await {
-            Ok(()) => queue.forget(&key),
-            Err(error) => {
-                if queue.failures(&key) > 4 {
-                    tracing::warn!(pod = %key, %error, "cannot record which images a Pod runs; retrying");
-                }
-                queue.add_rate_limited(key.clone());
-            }
-        }
-        queue.done(&key);
-    }
+    runtime::work_in_turn("last-images", &queue, |key| {
+        record(&cluster.client, cluster.pods.get_key(key))
+    })
+    .await;
 }
 
 fn runs(pod: &Pod) -> Vec<(String, ImageRun)> {

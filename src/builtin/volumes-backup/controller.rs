@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::is_ready;
+use sampan_client::warnings::Warnings;
 use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
 use sampan_config::Settings;
 use sampan_kubelet::volumes::path_hold;

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use sampan_addons::warnings::Warnings;
+use sampan_client::warnings::Warnings;
 use sampan_client::{
     Client, DeleteOptions, Error, ListParams, ObjectKey, Reconcile, Reconciler, Recorder, crd,
     optional,

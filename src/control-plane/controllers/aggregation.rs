@@ -6,12 +6,12 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use parking_lot::Mutex;
-use sampan_client::{Change, Lister, ObjectKey};
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
+use sampan_client::{Change, Lister, ObjectKey, json};
 use serde_json::json;
 
+use crate::Settings;
 use crate::labels::selector_of;
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
-use crate::{Settings, json};
 
 pub struct AggregationController {
     roles: Lister<ClusterRole>,
@@ -23,7 +23,7 @@ pub struct Observed {
     selected: Vec<Arc<ClusterRole>>,
 }
 
-impl Controller for AggregationController {
+impl Controller<Settings> for AggregationController {
     const NAME: &'static str = "clusterrole-aggregation-controller";
     const WORKERS: usize = 1;
 

@@ -17,9 +17,9 @@ use k8s_openapi::api::storage::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::ObjectKey;
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
 use crate::{Settings, nodes, owner, pods};
 
 /// How long a node that is not ready gets to unmount a volume before it is force-detached.
@@ -51,7 +51,7 @@ struct Volume {
     idle_since: Option<Timestamp>,
 }
 
-impl Controller for AttachmentController {
+impl Controller<Settings> for AttachmentController {
     const NAME: &'static str = "attachdetach-controller";
     /// One node at a time, so that two nodes cannot both see an exclusive volume as unattached.
     const WORKERS: usize = 1;

@@ -26,11 +26,12 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use sampan_api::Selector;
+use sampan_client::runtime::execute::Executor;
+use sampan_client::runtime::{self, Action, EventNote, Plan, Watches};
 use sampan_client::{Change, Client, Error, Lister, ObjectKey, Queue, Recorder};
 
+use crate::context::Context;
 use crate::owner;
-use crate::runtime::execute::Executor;
-use crate::runtime::{self, Action, Context, EventNote, Plan, Watches};
 use behavior::{ReasonAndMessage, ReplicaRange, ScaleHistory};
 use gather::Scale;
 use metric::{MetricFailure, MetricReading, ReplicaProposal};
@@ -44,7 +45,7 @@ const PERIOD: Duration = Duration::from_secs(15);
 const DEFERRAL: Duration = Duration::from_secs(1);
 
 /// Runs until shutdown. Its inputs are not in informer caches, so it is not a
-/// [`Controller`](crate::runtime::Controller), but it uses the same queue and executor.
+/// [`Controller`](sampan_client::runtime::Controller), but it uses the same queue and executor.
 pub async fn run(context: Arc<Context>) {
     let queue: Queue<ObjectKey> = Queue::new();
     let mut watches = Watches::new(&context.informers, queue.clone());
@@ -68,10 +69,16 @@ pub async fn run(context: Arc<Context>) {
         memories: Mutex::default(),
         context: Arc::clone(&context),
     });
-    runtime::work(NAME, WORKERS, &context, queue, move |key: ObjectKey| {
-        let this = Arc::clone(&this);
-        async move { this.sync(&key).await }
-    })
+    runtime::work(
+        NAME,
+        WORKERS,
+        context.runtime(),
+        queue,
+        move |key: ObjectKey| {
+            let this = Arc::clone(&this);
+            async move { this.sync(&key).await }
+        },
+    )
     .await;
 }
 

@@ -14,11 +14,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::runtime::{
+    Action, Controller, EventNote, ObjectQuery, Plan, Watches, WriteMode,
+};
 use sampan_client::volume_claims::claims_of;
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::{Value, json};
 
-use crate::runtime::{Action, Controller, EventNote, ObjectQuery, Plan, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 /// The claim and the volume reference each other.
@@ -99,7 +101,7 @@ pub struct ObservedClaim {
     consumers: Vec<String>,
 }
 
-impl Controller for ClaimBinder {
+impl Controller<Settings> for ClaimBinder {
     const NAME: &'static str = "persistentvolume-binder-controller";
     const IDENTITY: &'static str = IDENTITY;
     const COMPONENT: &'static str = COMPONENT;
@@ -446,7 +448,7 @@ pub struct ObservedVolume {
     claim: Option<Arc<PersistentVolumeClaim>>,
 }
 
-impl Controller for VolumeBinder {
+impl Controller<Settings> for VolumeBinder {
     const NAME: &'static str = "persistentvolume-phase-controller";
     const IDENTITY: &'static str = IDENTITY;
     const COMPONENT: &'static str = COMPONENT;

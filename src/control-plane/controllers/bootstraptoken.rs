@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use sampan_client::{ListParams, Lister, ObjectKey};
 use sampan_pki::detached_signature;
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 const NAMESPACE: &str = "kube-system";
@@ -65,7 +65,7 @@ pub struct ObservedClusterInfo {
     secrets: Vec<Arc<Secret>>,
 }
 
-impl Controller for BootstrapSigner {
+impl Controller<Settings> for BootstrapSigner {
     const NAME: &'static str = "bootstrap-signer-controller";
     const IDENTITY: &'static str = "bootstrap-signer";
     const WORKERS: usize = 1;
@@ -130,7 +130,7 @@ pub struct TokenCleaner {
     secrets: Lister<Secret>,
 }
 
-impl Controller for TokenCleaner {
+impl Controller<Settings> for TokenCleaner {
     const NAME: &'static str = "token-cleaner-controller";
     const IDENTITY: &'static str = "token-cleaner";
     const WORKERS: usize = 1;

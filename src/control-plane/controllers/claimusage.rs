@@ -7,12 +7,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCondition, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use sampan_client::volume_claims::claims_of;
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
 use crate::protection::ClaimProtection;
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 const UNUSED: &str = "Unused";
@@ -59,7 +59,7 @@ pub struct Observed {
     is_used: bool,
 }
 
-impl Controller for ClaimUsageController {
+impl Controller<Settings> for ClaimUsageController {
     const NAME: &'static str = "persistentvolumeclaim-usage-controller";
     const IDENTITY: &'static str = ClaimProtection::IDENTITY;
     const WORKERS: usize = 1;

@@ -11,11 +11,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use parking_lot::Mutex;
 use sampan_api::cron::Schedule;
 use sampan_client::recorder::reference_to;
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Step, Watches, WriteMode};
 use sampan_client::{Change, DeleteOptions, ListParams, Lister, ObjectKey, Propagation};
 use sampan_util::Clock;
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, EventNote, Plan, Step, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -90,7 +90,7 @@ pub struct Observed {
     cluster_zone: Option<String>,
 }
 
-impl Controller for CronJobController {
+impl Controller<Settings> for CronJobController {
     const NAME: &'static str = "cronjob-controller";
 
     type Observed = Observed;

@@ -27,13 +27,14 @@ use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::client::target_of;
-use sampan_client::{Change, Error, Lister, ObjectKey};
+use sampan_client::runtime::{
+    Action, Controller, DeferredChange, Lookup, Plan, Watches, WriteMode,
+};
+use sampan_client::{Change, Error, Lister, ObjectKey, json};
 use sampan_pki::{Authority, CertificateRequest};
 use serde_json::{Value, json};
 
 use crate::Settings;
-use crate::json;
-use crate::runtime::{Action, Controller, DeferredChange, Lookup, Plan, Watches, WriteMode};
 
 /// The CAs that sign CSRs.
 #[derive(Debug, Clone)]
@@ -110,7 +111,7 @@ pub struct Observed {
     authorities: Option<SigningCas>,
 }
 
-impl Controller for CertificateController {
+impl Controller<Settings> for CertificateController {
     const NAME: &'static str = "certificate-controller";
 
     type Observed = Observed;

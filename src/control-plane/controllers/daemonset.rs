@@ -17,12 +17,12 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use sampan_api::Selector;
-use sampan_client::{Change, Lister, ObjectKey};
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Step, Watches};
+use sampan_client::{Change, Lister, ObjectKey, json};
 use sampan_util::{Backoff, Clock};
 
 use crate::labels::selector_of;
-use crate::runtime::{Action, Controller, EventNote, Plan, Step, Watches};
-use crate::{Settings, history, json, owner, pods};
+use crate::{Settings, history, owner, pods};
 use placement::NodeEligibility;
 
 /// Labels pods and revisions with the hash of their template.
@@ -76,7 +76,7 @@ impl FailureBackoff {
     }
 }
 
-impl Controller for DaemonSetController {
+impl Controller<Settings> for DaemonSetController {
     const NAME: &'static str = "daemonset-controller";
     const IDENTITY: &'static str = "daemon-set-controller";
 

@@ -18,15 +18,16 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use sampan_api::Selector;
+use sampan_client::runtime::{
+    Action, Controller, EventNote, Failure, Outcome, Plan, Step, Watches, WriteMode,
+};
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
 use crate::labels::selector_of;
-use crate::runtime::{
-    Action, Controller, EventNote, Failure, Outcome, Plan, Step, Watches, WriteMode,
-};
 use crate::{Settings, owner, pods};
 use sets::PlannedSets;
+
 pub(crate) use sets::scaled;
 
 pub struct DeploymentController {
@@ -46,7 +47,7 @@ pub struct Observed {
     running: Vec<String>,
 }
 
-impl Controller for DeploymentController {
+impl Controller<Settings> for DeploymentController {
     const NAME: &'static str = "deployment-controller";
 
     type Observed = Observed;

@@ -16,9 +16,9 @@ use k8s_openapi::api::resource::v1::{
 };
 use parking_lot::Mutex;
 use sampan_client::claims::{claim_names, is_reserved_for, rule_selects, tolerates};
+use sampan_client::runtime::{Controller, EventNote, Plan, Watches};
 use sampan_client::{Lister, ObjectKey};
 
-use crate::runtime::{Controller, EventNote, Plan, Watches};
 use crate::tainteviction::evict;
 use crate::{Settings, owner, pods};
 
@@ -40,7 +40,7 @@ pub struct Observed {
     was_due: bool,
 }
 
-impl Controller for DeviceTaintController {
+impl Controller<Settings> for DeviceTaintController {
     const NAME: &'static str = "device-taint-eviction-controller";
 
     type Observed = Observed;

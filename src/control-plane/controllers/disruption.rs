@@ -13,10 +13,10 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use sampan_client::runtime::{Action, Controller, EventNote, Lookup, Plan, Step, Watches};
 use sampan_client::{Change, Error, Lister, ObjectKey};
 
 use crate::labels::{go_text, selector_of};
-use crate::runtime::{Action, Controller, EventNote, Lookup, Plan, Step, Watches};
 use crate::{Settings, owner, pods};
 use expected::ExpectedPods;
 
@@ -39,7 +39,7 @@ pub struct Observed {
     expected: ExpectedPods,
 }
 
-impl Controller for DisruptionController {
+impl Controller<Settings> for DisruptionController {
     const NAME: &'static str = "disruption-controller";
     const COMPONENT: &'static str = "controllermanager";
 

@@ -11,12 +11,12 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::{Mutex, MutexGuard};
-use sampan_client::{Change, Lister, ObjectKey};
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Step, Watches, WriteMode};
+use sampan_client::{Change, Lister, ObjectKey, json};
 use serde_json::json;
 
 use crate::backends::{self, Family};
-use crate::runtime::{Action, Controller, EventNote, Plan, Step, Watches, WriteMode};
-use crate::{Settings, json, owner, pods};
+use crate::{Settings, owner, pods};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -60,7 +60,7 @@ pub struct Observed {
     is_widowed: bool,
 }
 
-impl Controller for EndpointsController {
+impl Controller<Settings> for EndpointsController {
     const NAME: &'static str = "endpoint-controller";
 
     type Observed = Observed;

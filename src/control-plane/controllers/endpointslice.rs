@@ -15,13 +15,13 @@ use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::{Change, Lister, ObjectKey, nodes};
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
+use sampan_client::{Change, Lister, ObjectKey, json, nodes};
 use sampan_types::keys;
 use serde_json::{Value, json};
 
 use crate::backends::{self, Family};
-use crate::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
-use crate::{Settings, json, owner, pods};
+use crate::{Settings, owner, pods};
 
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -46,7 +46,7 @@ pub struct Observed {
     slices: Vec<Arc<EndpointSlice>>,
 }
 
-impl Controller for EndpointSliceController {
+impl Controller<Settings> for EndpointSliceController {
     const NAME: &'static str = "endpointslice-controller";
     const COMPONENT: &'static str = "endpoint-slice-controller";
 

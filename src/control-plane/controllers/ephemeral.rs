@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::{
     EphemeralVolumeSource, PersistentVolumeClaim, PersistentVolumeClaimTemplate, Pod,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Step, Watches};
 use sampan_client::{Change, Lister, ObjectKey};
 
-use crate::runtime::{Action, Controller, EventNote, Plan, Step, Watches};
 use crate::{Settings, owner, pods};
 
 pub struct EphemeralVolumeController {
@@ -57,7 +57,7 @@ fn templates(pod: &Pod) -> impl Iterator<Item = (&str, &PersistentVolumeClaimTem
     })
 }
 
-impl Controller for EphemeralVolumeController {
+impl Controller<Settings> for EphemeralVolumeController {
     const NAME: &'static str = "ephemeral-volume-controller";
     const COMPONENT: &'static str = "ephemeral_volume";
 

@@ -8,9 +8,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 use sampan_api::Quantity;
+use sampan_client::runtime::{Controller, EventNote, Plan, Watches};
 use sampan_client::{Change, Lister, ObjectKey};
 
-use crate::runtime::{Controller, EventNote, Plan, Watches};
 use crate::{Settings, owner};
 
 pub struct ExpansionController {
@@ -36,7 +36,7 @@ fn wanted(claim: &PersistentVolumeClaim) -> Quantity {
     storage(resources.and_then(|resources| resources.requests.as_ref()))
 }
 
-impl Controller for ExpansionController {
+impl Controller<Settings> for ExpansionController {
     const NAME: &'static str = "expand-controller";
     const COMPONENT: &'static str = "volume_expand";
 

@@ -13,8 +13,8 @@ use sampan_util::Shutdown;
 use serde::de::DeserializeOwned;
 
 use crate::Settings;
+use crate::context::Context;
 use crate::garbage::DeletionListeners;
-use crate::runtime::Context;
 
 /// What controllers need that run on this server.
 pub fn context(server: &FakeServer) -> Arc<Context> {

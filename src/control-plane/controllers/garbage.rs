@@ -4,7 +4,7 @@
 //! reads the object and each unknown owner from the API server. It also completes foreground deletion (an owner is
 //! removed after its blocking dependents) and orphaning (dependents are released before their owner is removed). The
 //! set of resources changes at run time and objects are untyped, so it is not a
-//! [`Controller`](crate::runtime::Controller), but it uses the same queue.
+//! [`Controller`](sampan_client::runtime::Controller), but it uses the same queue.
 
 mod collector;
 mod graph;
@@ -17,11 +17,11 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use sampan_api::{GroupVersionResource, Meta, ResourceDef, Target, Verb};
 use sampan_client::reflector::{Reflector, Sink};
-use sampan_client::{ListParams, Queue, Recorder};
+use sampan_client::{ListParams, Queue, Recorder, runtime};
 use sampan_util::{Shutdown, task};
 use tokio::sync::{Notify, watch};
 
-use crate::runtime::{self, Context};
+use crate::context::Context;
 use collector::Collector;
 use graph::{Graph, Uid, WatchedResource};
 
@@ -103,7 +103,7 @@ pub async fn run(context: Arc<Context>) {
         shared: Arc::clone(&shared),
     });
     let queue = shared.queue.clone();
-    runtime::work(NAME, WORKERS, &context, queue, move |uid: Uid| {
+    runtime::work(NAME, WORKERS, context.runtime(), queue, move |uid: Uid| {
         let collector = Arc::clone(&collector);
         async move { collector.attend(&uid).await }
     })

@@ -7,12 +7,12 @@ use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use sampan_api::Selector;
+use sampan_client::runtime::{Action, Step, WriteMode};
 use sampan_client::{Lister, ObjectKey, Resource};
 use serde_json::{Value, json};
 
 use crate::deployment::revision::hash;
 use crate::owner;
-use crate::runtime::{Action, Step, WriteMode};
 
 /// A revision's data: a strategic merge patch that restores the template.
 pub(crate) fn data_of(template: Value) -> Value {

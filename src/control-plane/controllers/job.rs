@@ -24,11 +24,11 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use sampan_api::Selector;
+use sampan_client::runtime::{Action, Controller, Plan, Step, Watches, WriteMode};
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
 use crate::labels::selector_of;
-use crate::runtime::{Action, Controller, Plan, Step, Watches, WriteMode};
 use crate::{Settings, owner};
 
 pub(crate) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -49,7 +49,7 @@ pub struct Observed {
     losses: tally::DeletedPods,
 }
 
-impl Controller for JobController {
+impl Controller<Settings> for JobController {
     const NAME: &'static str = "job-controller";
 
     type Observed = Observed;

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use sampan_api::Selector;
-
-use crate::json;
+use sampan_client::json;
 
 /// An invalid selector selects nothing; validation rejects such selectors.
 pub fn selector_of(selector: &LabelSelector) -> Selector {

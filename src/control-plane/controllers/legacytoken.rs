@@ -11,12 +11,12 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount};
-use sampan_client::{Change, DeleteOptions, ListParams, Lister, ObjectKey};
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
+use sampan_client::{Change, DeleteOptions, ListParams, Lister, ObjectKey, json};
 use serde_json::{Value, json};
 
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use crate::serviceaccounttoken::{account_of, names, secrets};
-use crate::{Settings, json, owner};
+use crate::{Settings, owner};
 
 const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
@@ -44,7 +44,7 @@ pub struct Observed {
     tracked: Option<Date>,
 }
 
-impl Controller for LegacyTokenCleaner {
+impl Controller<Settings> for LegacyTokenCleaner {
     const NAME: &'static str = "legacy-serviceaccount-token-cleaner-controller";
     const IDENTITY: &'static str = "legacy-service-account-token-cleaner";
     const WORKERS: usize = 1;

@@ -1,8 +1,7 @@
 //! The controllers, one file each, on one runtime.
 //!
-//! To add a controller, write a file with a [`runtime::Controller`] and add a line to [`CONTROLLERS`]. [`runtime`] is
-//! the reconcile loop and [`runtime::plan`] defines the actions that a reconcile can return; [`owner`], [`labels`] and
-//! [`json`] are shared helpers.
+//! To add a controller, write a file with a `Controller` of [`sampan_client::runtime`] and add a line to [`CONTROLLERS`].
+//! [`owner`] and [`labels`] are shared helpers.
 
 mod affinity;
 pub mod aggregation;
@@ -12,6 +11,7 @@ mod backends;
 pub mod binder;
 pub mod bootstraptoken;
 pub mod claimusage;
+pub mod context;
 pub mod cronjob;
 pub mod csr;
 pub mod daemonset;
@@ -27,7 +27,6 @@ mod fixtures;
 pub mod garbage;
 mod history;
 pub mod job;
-pub mod json;
 pub mod labels;
 pub mod legacytoken;
 pub mod mirroring;
@@ -49,7 +48,6 @@ pub mod replicaset;
 pub mod resourceclaim;
 pub mod resourcequota;
 pub mod rootca;
-pub mod runtime;
 pub mod serviceaccount;
 pub mod serviceaccounttoken;
 pub mod servicecidr;
@@ -68,6 +66,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 use sampan_api::Registry;
+use sampan_client::runtime::metrics::Metrics;
 use sampan_client::{Client, Informers};
 use sampan_pki::TokenSigner;
 use sampan_util::{Clock, Shutdown, task};
@@ -76,6 +75,7 @@ use aggregation::AggregationController;
 use attachment::AttachmentController;
 use binder::{ClaimBinder, VolumeBinder};
 use bootstraptoken::{BootstrapSigner, TokenCleaner};
+use context::{Context, Entry, entry};
 use cronjob::CronJobController;
 use daemonset::DaemonSetController;
 use deployment::DeploymentController;
@@ -101,8 +101,6 @@ use protection::{ClaimProtection, ClassProtection, VolumeProtection};
 use replicaset::PodSetController;
 use resourceclaim::{ClaimReservations, ResourceClaimController};
 use rootca::RootCaPublisher;
-use runtime::metrics::Metrics;
-use runtime::{Context, Entry, entry};
 use serviceaccount::ServiceAccountController;
 use serviceaccounttoken::TokenController;
 use servicecidr::ServiceCidrController;

@@ -9,12 +9,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::runtime::{Action, Controller, Plan, Watches};
 use sampan_client::{Lister, ObjectKey};
 
 use crate::backends::{self, Family};
 use crate::endpointslice::packing::{self, Group};
 use crate::endpointslice::{MANAGED_BY, SERVICE_NAME, type_of, update};
-use crate::runtime::{Action, Controller, Plan, Watches};
 use crate::{Settings, owner};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -35,7 +35,7 @@ pub struct Observed {
     slices: Vec<Arc<EndpointSlice>>,
 }
 
-impl Controller for MirroringController {
+impl Controller<Settings> for MirroringController {
     const NAME: &'static str = "endpointslice-mirroring-controller";
     const IDENTITY: &'static str = "endpointslicemirroring-controller";
 

@@ -28,17 +28,18 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use sampan_api::meta::Meta;
 use sampan_api::{Registry, Verb};
+use sampan_client::runtime::Controller;
 use sampan_client::testing::FakeServer;
 use sampan_client::{
-    Client, DeleteOptions, Error, Informers, List, Patch, Request, Transport, WatchStream,
+    Client, DeleteOptions, Error, Informers, List, Patch, Request, Transport, WatchStream, json,
 };
 use sampan_util::{Clock, Shutdown, task};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::runtime::{Context, Controller, entry};
-use crate::{Settings, json, owner, pods};
+use crate::context::{Context, entry};
+use crate::{Settings, owner, pods};
 
 /// One seed per sequence; `SAMPAN_TEST_SEED` selects a single one, or the first of the long form.
 fn seeds() -> Range<u64> {
@@ -258,7 +259,7 @@ impl World {
         }
     }
 
-    fn run<C: Controller>(&mut self) {
+    fn run<C: Controller<Settings>>(&mut self) {
         self.run_from(entry::<C>().run);
     }
 

@@ -3,7 +3,7 @@
 //! The registry lists the namespaced resources. Each is deleted by collection, pods first. What remains is reported in
 //! the Namespace's conditions, and when nothing remains the `kubernetes` finalizer is removed. It reads from the API
 //! server, because a namespace must not be finalized while it holds an object that a cache has not seen. So it is not a
-//! [`Controller`](crate::runtime::Controller), but it uses the same queue. It does not poll: a terminating namespace
+//! [`Controller`](sampan_client::runtime::Controller), but it uses the same queue. It does not poll: a terminating namespace
 //! is requeued when the garbage collector sees one of its objects deleted, or relists.
 
 mod conditions;
@@ -16,13 +16,13 @@ use k8s_openapi::api::core::v1::Namespace;
 use sampan_api::{Meta, Registry, ResourceDef, Target, Verb};
 use sampan_client::client::target_of;
 use sampan_client::{
-    Change, Client, DeleteOptions, Error, ListParams, Lister, ObjectKey, Propagation, Queue,
-    optional, unless_gone,
+    Change, Client, DeleteOptions, Error, ListParams, Lister, ObjectKey, Propagation, Queue, json,
+    optional, runtime, unless_gone,
 };
 use serde_json::{Value, json};
 
-use crate::runtime::{self, Context};
-use crate::{json, owner};
+use crate::context::Context;
+use crate::owner;
 
 pub const NAME: &str = "namespace-controller";
 const FINALIZER: &str = "kubernetes";
@@ -89,7 +89,7 @@ pub async fn run(context: Arc<Context>) {
         client: (context.client_of)(NAME),
         registry: Arc::clone(&context.settings.registry),
     });
-    runtime::work(NAME, 4, &context, queue, move |key: ObjectKey| {
+    runtime::work(NAME, 4, context.runtime(), queue, move |key: ObjectKey| {
         let deleter = Arc::clone(&deleter);
         async move { deleter.delete(&key).await }
     })

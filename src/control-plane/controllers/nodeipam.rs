@@ -10,10 +10,10 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
 use crate::{Settings, owner};
 
 pub struct NodeIpamController {
@@ -55,7 +55,7 @@ pub struct Observed {
     ranges: Vec<(IpNet, u8)>,
 }
 
-impl Controller for NodeIpamController {
+impl Controller<Settings> for NodeIpamController {
     const NAME: &'static str = "node-ipam-controller";
     const IDENTITY: &'static str = "node-controller";
     const COMPONENT: &'static str = "cidrAllocator";

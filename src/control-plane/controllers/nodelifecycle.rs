@@ -16,13 +16,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use parking_lot::{Mutex, MutexGuard};
+use sampan_client::runtime::{Controller, Plan, Watches};
 use sampan_client::{Change, Lister, ObjectKey, site};
 use sampan_util::{Clock, task};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::heartbeats::Heartbeats;
-use crate::runtime::{Controller, Plan, Watches};
 use crate::{Settings, owner, pods};
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -178,7 +178,7 @@ pub(crate) enum Disruption {
     Full,
 }
 
-impl Controller for NodeLifecycleController {
+impl Controller<Settings> for NodeLifecycleController {
     const NAME: &'static str = "node-lifecycle-controller";
     const IDENTITY: &'static str = "node-controller";
     const COMPONENT: &'static str = "node-controller";

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Secret};
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use sampan_client::{ListParams, Lister, ObjectKey};
 use sampan_pki::node_name::{NAMESPACE, SECRET_TYPE, node_of, secret_name};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use crate::{Settings, owner};
 
 /// All Secrets of node names.
@@ -29,7 +29,7 @@ pub struct Observed {
     node: Arc<Node>,
 }
 
-impl Controller for NodeNameController {
+impl Controller<Settings> for NodeNameController {
     const NAME: &'static str = "node-name-controller";
     /// Shares its role with the controller that creates these Secrets.
     const IDENTITY: &'static str = "certificate-controller";

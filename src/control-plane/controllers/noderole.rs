@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use sampan_client::{Lister, ObjectKey};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use crate::{Settings, owner};
 
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
@@ -23,7 +23,7 @@ pub struct NodeRoleController {
     is_server: IsServer,
 }
 
-impl Controller for NodeRoleController {
+impl Controller<Settings> for NodeRoleController {
     const NAME: &'static str = "node-role-controller";
     const IDENTITY: &'static str = "node-controller";
     const WORKERS: usize = 1;

@@ -2,10 +2,11 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use sampan_api::Selector;
-use sampan_client::{Change, ObjectKey, Resource};
+pub use sampan_client::objects::{controller_of, refers_to};
+pub use sampan_client::runtime::watches::controllers_of;
+use sampan_client::runtime::{Action, Step, WriteMode};
+use sampan_client::{ObjectKey, Resource};
 use serde_json::json;
-
-use crate::runtime::{Action, Step, WriteMode};
 
 /// The reference that an object controlled by `owner` carries.
 pub fn controller_reference<O: Resource>(owner: &O) -> OwnerReference {
@@ -20,41 +21,8 @@ pub fn controller_reference<O: Resource>(owner: &O) -> OwnerReference {
     }
 }
 
-pub fn controller_of(metadata: &ObjectMeta) -> Option<&OwnerReference> {
-    let references = metadata.owner_references.as_deref().unwrap_or_default();
-    references
-        .iter()
-        .find(|owner| owner.controller == Some(true))
-}
-
 pub fn is_controlled_by(metadata: &ObjectMeta, uid: &str) -> bool {
     controller_of(metadata).is_some_and(|owner| owner.uid == uid)
-}
-
-/// Whether a reference points at this kind, in whatever version.
-pub fn refers_to<O: Resource>(reference: &OwnerReference) -> bool {
-    let group = match reference.api_version.split_once('/') {
-        Some((group, _)) => group,
-        None => "",
-    };
-    reference.kind == O::KIND && group == O::GROUP
-}
-
-/// Keys of the objects of kind `O` that control, or controlled, the changed object.
-pub fn controllers_of<K: Resource, O: Resource>(change: &Change<K>) -> Vec<ObjectKey> {
-    let mut keys = Vec::new();
-    for state in change.states() {
-        let metadata = state.metadata();
-        let owner = controller_of(metadata).filter(|owner| refers_to::<O>(owner));
-        if let Some(owner) = owner {
-            let namespace = metadata.namespace.clone().unwrap_or_default();
-            let key = ObjectKey::new(namespace, owner.name.clone());
-            if !keys.contains(&key) {
-                keys.push(key);
-            }
-        }
-    }
-    keys
 }
 
 pub fn uid(metadata: &ObjectMeta) -> &str {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::PodCertificateRequest;
+use sampan_client::runtime::{Action, Controller, Plan, Watches};
 use sampan_client::{Lister, ObjectKey};
 
-use crate::runtime::{Action, Controller, Plan, Watches};
 use crate::{Settings, owner, pods};
 
 const RETENTION: Duration = Duration::from_secs(15 * 60);
@@ -16,7 +16,7 @@ pub struct PodCertificateRequestCleaner {
     requests: Lister<PodCertificateRequest>,
 }
 
-impl Controller for PodCertificateRequestCleaner {
+impl Controller<Settings> for PodCertificateRequestCleaner {
     const NAME: &'static str = "podcertificaterequest-cleaner-controller";
     const IDENTITY: &'static str = "podcertificaterequestcleaner";
     const WORKERS: usize = 1;

@@ -11,11 +11,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
+use sampan_client::runtime::{Action, Controller, ObjectQuery, Plan, Step, Watches, WriteMode};
 use sampan_client::{Change, DeleteOptions, Lister, ObjectKey};
 use sampan_util::Clock;
 use serde_json::{Value, json};
 
-use crate::runtime::{Action, Controller, ObjectQuery, Plan, Step, Watches, WriteMode};
 use crate::{Settings, nodes, owner, pods};
 use ended::FinishedPods;
 
@@ -38,7 +38,7 @@ pub enum Observed {
     Stranded(Arc<Pod>, Timestamp),
 }
 
-impl Controller for PodGarbageCollector {
+impl Controller<Settings> for PodGarbageCollector {
     const NAME: &'static str = "pod-garbage-collector-controller";
     const IDENTITY: &'static str = "pod-garbage-collector";
     const WORKERS: usize = 1;

@@ -8,10 +8,10 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use sampan_client::runtime::{Action, EventNote, Step};
 use sampan_client::{Change, Lister, ObjectKey, Resource};
 
 use crate::owner;
-use crate::runtime::{Action, EventNote, Step};
 
 /// How many pods of a template one plan may hold, up to `most`. Each is a JSON tree of up to fifty times its serialized
 /// size.

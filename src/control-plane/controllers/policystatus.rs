@@ -9,11 +9,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use sampan_api::Registry;
 use sampan_api::policy::typing;
-use sampan_client::{Lister, ObjectKey};
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
+use sampan_client::{Lister, ObjectKey, json};
 use serde_json::{Value, json};
 
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
-use crate::{Settings, json};
+use crate::Settings;
 
 pub struct PolicyStatusController {
     policies: Lister<ValidatingAdmissionPolicy>,
@@ -32,7 +32,7 @@ fn generations(policy: &ValidatingAdmissionPolicy) -> (i64, i64) {
     (policy.metadata.generation.unwrap_or(0), seen.unwrap_or(0))
 }
 
-impl Controller for PolicyStatusController {
+impl Controller<Settings> for PolicyStatusController {
     const NAME: &'static str = "validatingadmissionpolicy-status-controller";
     const WORKERS: usize = 1;
 

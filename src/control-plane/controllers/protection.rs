@@ -8,11 +8,11 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
+use sampan_client::runtime::{Action, Controller, ObjectQuery, Plan, Step, Watches, WriteMode};
 use sampan_client::volume_claims::claims_of;
 use sampan_client::{Lister, ObjectKey, Resource};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, ObjectQuery, Plan, Step, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 /// Removes the finalizer if the object is being deleted and is unused according to both the cache and the API server.
@@ -68,7 +68,7 @@ fn is_shut_down(pod: &Pod) -> bool {
     owner::is_deleting(&pod.metadata) && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
-impl Controller for ClaimProtection {
+impl Controller<Settings> for ClaimProtection {
     const NAME: &'static str = "persistentvolumeclaim-protection-controller";
     const IDENTITY: &'static str = "pvc-protection-controller";
     const WORKERS: usize = 1;
@@ -121,7 +121,7 @@ pub struct VolumeProtection {
     volumes: Lister<PersistentVolume>,
 }
 
-impl Controller for VolumeProtection {
+impl Controller<Settings> for VolumeProtection {
     const NAME: &'static str = "persistentvolume-protection-controller";
     const IDENTITY: &'static str = "pv-protection-controller";
     const WORKERS: usize = 1;
@@ -179,7 +179,7 @@ fn class_of_volume(volume: &PersistentVolume) -> Option<String> {
     volume.spec.as_ref()?.volume_attributes_class_name.clone()
 }
 
-impl Controller for ClassProtection {
+impl Controller<Settings> for ClassProtection {
     const NAME: &'static str = "volumeattributesclass-protection-controller";
     const WORKERS: usize = 1;
 

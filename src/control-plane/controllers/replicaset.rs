@@ -15,11 +15,13 @@ use k8s_openapi::api::apps::v1::{ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_api::Selector;
+use sampan_client::json::nonzero;
+use sampan_client::runtime::{
+    Action, Controller, EventNote, Failure, Outcome, Plan, Step, Watches,
+};
 use sampan_client::{Change, Lister, ObjectKey, Resource};
 use sampan_util::Backoff;
 
-use crate::json::nonzero;
-use crate::runtime::{Action, Controller, EventNote, Failure, Outcome, Plan, Step, Watches};
 use crate::{Settings, owner, pods};
 
 /// Max pods created or deleted in one reconcile.
@@ -53,7 +55,7 @@ pub struct Observed<S> {
     kind: PhantomData<S>,
 }
 
-impl<S: PodSet> Controller for PodSetController<S> {
+impl<S: PodSet> Controller<Settings> for PodSetController<S> {
     const NAME: &'static str = S::CONTROLLER;
 
     type Observed = Observed<S>;

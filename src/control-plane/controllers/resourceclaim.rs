@@ -19,10 +19,12 @@ use sampan_client::claims::{
     ClaimOf, MAX_CONSUMERS, claim_entries, claim_names, is_made_for, is_reserved_for,
 };
 use sampan_client::client::target_of;
+use sampan_client::runtime::{
+    Action, Controller, EventNote, Lookup, Plan, Step, Watches, WriteMode,
+};
 use sampan_client::{Change, Error, Lister, ObjectKey};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, EventNote, Lookup, Plan, Step, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 const IDENTITY: &str = "resource-claim-controller";
@@ -63,7 +65,7 @@ fn is_new_allocation(change: &Change<ResourceClaim>) -> bool {
     }
 }
 
-impl Controller for ResourceClaimController {
+impl Controller<Settings> for ResourceClaimController {
     const NAME: &'static str = "resourceclaim-controller";
     const IDENTITY: &'static str = IDENTITY;
     const COMPONENT: &'static str = COMPONENT;
@@ -321,7 +323,7 @@ fn is_pod(user: &ResourceClaimConsumerReference) -> bool {
     user.resource == "pods" && user.api_group.as_deref().unwrap_or_default().is_empty()
 }
 
-impl Controller for ClaimReservations {
+impl Controller<Settings> for ClaimReservations {
     const NAME: &'static str = "resourceclaim-reservation-controller";
     const IDENTITY: &'static str = IDENTITY;
     const COMPONENT: &'static str = COMPONENT;
@@ -471,7 +473,7 @@ mod tests {
         let mut claim = json!({"metadata": {"namespace": "n", "name": "p-gpu-1", "uid": "c", "resourceVersion": "1",
             "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true}],
             "annotations": {POD_CLAIM: "gpu"}}, "spec": {}});
-        crate::json::merge(&mut claim, &extra);
+        sampan_client::json::merge(&mut claim, &extra);
         Arc::new(object(claim))
     }
 

@@ -11,12 +11,13 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Serv
 use k8s_openapi::api::resource::v1::DeviceClass;
 use sampan_api::quota::Subject;
 use sampan_client::client::target_of;
-use sampan_client::{Change, Client, Error, ListParams, Lister, ObjectKey, Queue, Resource};
+use sampan_client::{
+    Change, Client, Error, ListParams, Lister, ObjectKey, Queue, Resource, json, runtime,
+};
 use serde_json::{Value, json};
 
-use crate::json;
+use crate::context::Context;
 use crate::pods;
-use crate::runtime::{self, Context};
 
 pub const NAME: &str = "resourcequota-controller";
 const WORKERS: usize = 4;
@@ -33,7 +34,7 @@ const DECIDING: [&str; 5] = [
     "/status/modifyVolumeStatus",
 ];
 
-/// Runs until shutdown. Deletions of every kind matter, so it is not a [`Controller`](crate::runtime::Controller), but
+/// Runs until shutdown. Deletions of every kind matter, so it is not a [`Controller`](sampan_client::runtime::Controller), but
 /// it uses the same queue.
 pub async fn run(context: Arc<Context>) {
     let queue: Queue<ObjectKey> = Queue::new();
@@ -67,17 +68,23 @@ pub async fn run(context: Arc<Context>) {
     let pods = context.informers.lister::<Pod>();
     pods.synced().await;
     let clock = Arc::clone(&context);
-    runtime::work(NAME, WORKERS, &context, queue, move |key: ObjectKey| {
-        let (client, quota, pods) = (client.clone(), quotas.get_key(&key), pods.clone());
-        let now = clock.now();
-        async move {
-            let Some(quota) = quota else {
-                return Ok(None);
-            };
-            count(&client, &quota).await?;
-            Ok(next_overdue(&pods.deleting(key.namespace()), now))
-        }
-    })
+    runtime::work(
+        NAME,
+        WORKERS,
+        context.runtime(),
+        queue,
+        move |key: ObjectKey| {
+            let (client, quota, pods) = (client.clone(), quotas.get_key(&key), pods.clone());
+            let now = clock.now();
+            async move {
+                let Some(quota) = quota else {
+                    return Ok(None);
+                };
+                count(&client, &quota).await?;
+                Ok(next_overdue(&pods.deleting(key.namespace()), now))
+            }
+        },
+    )
     .await;
 }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use sampan_client::{ListParams, Lister, ObjectKey};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use crate::{Settings, owner};
 
 const CONFIG_MAP: &str = "kube-root-ca.crt";
@@ -30,7 +30,7 @@ pub struct Observed {
     authority_pem: Arc<str>,
 }
 
-impl Controller for RootCaPublisher {
+impl Controller<Settings> for RootCaPublisher {
     const NAME: &'static str = "root-ca-cert-publisher";
 
     type Observed = Observed;

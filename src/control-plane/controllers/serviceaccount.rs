@@ -5,9 +5,9 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::runtime::{Action, Controller, Plan, Watches};
 use sampan_client::{ListParams, Lister, ObjectKey};
 
-use crate::runtime::{Action, Controller, Plan, Watches};
 use crate::{Settings, owner};
 
 const ACCOUNT: &str = "default";
@@ -22,7 +22,7 @@ pub struct Observed {
     exists: bool,
 }
 
-impl Controller for ServiceAccountController {
+impl Controller<Settings> for ServiceAccountController {
     const NAME: &'static str = "service-account-controller";
 
     type Observed = Observed;

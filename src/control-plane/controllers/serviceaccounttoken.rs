@@ -11,13 +11,13 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use sampan_client::client::target_of;
+use sampan_client::runtime::{
+    Action, Controller, DeferredChange, ObjectQuery, Plan, Step, Watches, WriteMode,
+};
 use sampan_client::{Change, ListParams, Lister, ObjectKey};
 use sampan_pki::TokenSigner;
 use serde_json::{Value, json};
 
-use crate::runtime::{
-    Action, Controller, DeferredChange, ObjectQuery, Plan, Step, Watches, WriteMode,
-};
 use crate::{Settings, owner};
 
 pub(crate) const TYPE: &str = "kubernetes.io/service-account-token";
@@ -76,7 +76,7 @@ pub(crate) fn names(account: &ServiceAccount, secret: &str) -> bool {
         .any(|reference| reference.name.as_deref() == Some(secret))
 }
 
-impl Controller for TokenController {
+impl Controller<Settings> for TokenController {
     const NAME: &'static str = "serviceaccount-token-controller";
     /// Upstream's controller has no ServiceAccount of its own either.
     const IDENTITY: &'static str = "system:kube-controller-manager";

@@ -11,10 +11,10 @@ use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use sampan_api::kinds::service::{ADDRESS_MANAGED_BY, ADDRESS_MANAGER};
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Step, Watches, WriteMode};
 use sampan_client::{Change, ListParams, Lister, ObjectKey};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, EventNote, Plan, Step, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
@@ -32,7 +32,7 @@ pub struct Observed {
     needed: bool,
 }
 
-impl Controller for ServiceCidrController {
+impl Controller<Settings> for ServiceCidrController {
     const NAME: &'static str = "service-cidr-controller";
     const IDENTITY: &'static str = "service-cidrs-controller";
     const WORKERS: usize = 1;

@@ -17,11 +17,11 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use sampan_api::Selector;
-use sampan_client::{Change, Lister, ObjectKey};
+use sampan_client::runtime::{Action, Controller, Plan, Step, Watches};
+use sampan_client::{Change, Lister, ObjectKey, json};
 
 use crate::labels::selector_of;
-use crate::runtime::{Action, Controller, Plan, Step, Watches};
-use crate::{Settings, history, json, owner, pods};
+use crate::{Settings, history, owner, pods};
 
 /// Labels for a pod's revision (its full name) and for a revision's hash.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
@@ -43,7 +43,7 @@ pub struct Observed {
     revisions: history::RevisionCandidates,
 }
 
-impl Controller for StatefulSetController {
+impl Controller<Settings> for StatefulSetController {
     const NAME: &'static str = "statefulset-controller";
 
     type Observed = Observed;

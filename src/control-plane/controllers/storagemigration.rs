@@ -17,11 +17,13 @@ use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use parking_lot::Mutex;
 use sampan_api::{GroupVersionResource, Meta, Options, Target, Verb};
 use sampan_client::transport::{List, unless_gone};
-use sampan_client::{Body, Change, Client, Error, Lister, ObjectKey, Patch, Queue, Request};
+use sampan_client::{
+    Body, Change, Client, Error, Lister, ObjectKey, Patch, Queue, Request, runtime,
+};
 use serde_json::{Value, json};
 
+use crate::context::Context;
 use crate::owner;
-use crate::runtime::{self, Context};
 use status::Phase;
 
 pub const NAME: &str = "storage-version-migrator-controller";
@@ -49,7 +51,7 @@ pub async fn run(context: Arc<Context>) {
         passes: Mutex::default(),
         context: Arc::clone(&context),
     });
-    runtime::work(NAME, 1, &context, queue, move |key: ObjectKey| {
+    runtime::work(NAME, 1, context.runtime(), queue, move |key: ObjectKey| {
         let migrator = Arc::clone(&migrator);
         async move { migrator.sync(&key).await }
     })

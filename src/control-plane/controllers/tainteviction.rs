@@ -10,13 +10,13 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
+use sampan_client::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_util::Clock;
 use serde_json::json;
 use tokio::time::Instant;
 
 use self::site::{Hold, SiteHolds};
-use crate::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 /// Up to version 0.2, admission gave stateless Pods this toleration in place of the default.
@@ -51,7 +51,7 @@ pub struct Observed {
     hold: Option<Hold>,
 }
 
-impl Controller for TaintEvictionController {
+impl Controller<Settings> for TaintEvictionController {
     const NAME: &'static str = "taint-eviction-controller";
     const IDENTITY: &'static str = "node-controller";
 

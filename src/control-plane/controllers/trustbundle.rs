@@ -8,11 +8,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{ClusterTrustBundle, ClusterTrustBundleSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use ring::digest::{SHA256, digest};
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use sampan_client::{ListParams, Lister, ObjectKey};
 use serde_json::json;
 
 use crate::Settings;
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 
 const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
 
@@ -53,7 +53,7 @@ fn bundle_of(ca_pem: &str) -> ClusterTrustBundle {
     }
 }
 
-impl Controller for TrustBundlePublisher {
+impl Controller<Settings> for TrustBundlePublisher {
     const NAME: &'static str = "kube-apiserver-serving-clustertrustbundle-publisher-controller";
     const IDENTITY: &'static str = "kube-apiserver-serving-clustertrustbundle-publisher";
     const WORKERS: usize = 1;

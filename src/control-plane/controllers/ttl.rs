@@ -5,16 +5,16 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_client::runtime::{Action, Controller, Plan, Watches};
 use sampan_client::{DeleteOptions, Lister, ObjectKey, Propagation};
 
-use crate::runtime::{Action, Controller, Plan, Watches};
 use crate::{Settings, owner, pods};
 
 pub struct TtlController {
     jobs: Lister<Job>,
 }
 
-impl Controller for TtlController {
+impl Controller<Settings> for TtlController {
     const NAME: &'static str = "ttl-after-finished-controller";
     const WORKERS: usize = 1;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, PortStatus, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use sampan_client::warnings::Warnings;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder};
 use sampan_types::keys;
 use sampan_util::Shutdown;
@@ -20,7 +21,6 @@ use super::{
     external_addresses, has_our_addresses, is_load_balancer, is_managed, is_selected, listed, pool,
     pool_health,
 };
-use crate::warnings::Warnings;
 
 /// Nodes report one after the other, so a problem counts only once it has lasted this long.
 const SETTLE: Duration = Duration::from_secs(3);

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use sampan_addons::warnings::Warnings;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
+use sampan_client::warnings::Warnings;
 use sampan_client::{
     Client, DeleteOptions, Error, Lister, ObjectKey, Patch, Reconcile, Reconciler, Recorder,
     unless_gone,

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use sampan_addons::warnings::Warnings;
 use sampan_client::nodes::{OwnNode, annotation};
+use sampan_client::warnings::Warnings;
 use sampan_client::{Client, Error, Lister, ObjectKey, Reconcile, Reconciler, Recorder};
 use sampan_types::keys;
 use sampan_util::Shutdown;

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use parking_lot::{Mutex, MutexGuard};
 use sampan_client::nodes::annotation;
+use sampan_client::runtime::Watches;
 use sampan_client::volume_claims::claims_of;
 use sampan_client::{Change, Lister, ObjectKey};
 use sampan_types::keys;
@@ -15,7 +16,6 @@ use sampan_util::Clock;
 
 use super::{Observed, Volume, in_use, reported};
 use crate::protection::uses;
-use crate::runtime::Watches;
 use crate::{nodes, owner, pods};
 
 const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";

@@ -15,7 +15,7 @@ fn autoscaler(extra: Value) -> Arc<HorizontalPodAutoscaler> {
             "minReplicas": 2, "maxReplicas": 10,
             "metrics": [{"type": "Resource", "resource": {"name": "cpu",
                 "target": {"type": "Utilization", "averageUtilization": 50}}}]}});
-    crate::json::merge(&mut whole, &extra);
+    sampan_client::json::merge(&mut whole, &extra);
     Arc::new(object(whole))
 }
 

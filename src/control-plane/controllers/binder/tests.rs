@@ -7,7 +7,7 @@ fn claim(extra: Value) -> PersistentVolumeClaim {
         "metadata": {"name": "c", "namespace": "ns", "uid": "u1", "resourceVersion": "7"},
         "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "", "resources": {"requests": {"storage": "3Gi"}}},
         "status": {"phase": "Pending"}});
-    crate::json::merge(&mut whole, &extra);
+    sampan_client::json::merge(&mut whole, &extra);
     object(whole)
 }
 
@@ -16,13 +16,13 @@ fn volume(name: &str, size: &str, extra: Value) -> Arc<PersistentVolume> {
         "metadata": {"name": name, "uid": format!("uid-{name}")},
         "spec": {"accessModes": ["ReadWriteOnce", "ReadOnlyMany"], "capacity": {"storage": size}},
         "status": {"phase": "Available"}});
-    crate::json::merge(&mut whole, &extra);
+    sampan_client::json::merge(&mut whole, &extra);
     Arc::new(object(whole))
 }
 
 fn class(name: &str, provisioner: &str, extra: Value) -> Arc<StorageClass> {
     let mut whole = json!({"metadata": {"name": name}, "provisioner": provisioner});
-    crate::json::merge(&mut whole, &extra);
+    sampan_client::json::merge(&mut whole, &extra);
     Arc::new(object(whole))
 }
 

@@ -12,7 +12,7 @@ fn cron(spec: Value, status: Value) -> CronJob {
         "failedJobsHistoryLimit": 1,
         "jobTemplate": {"spec": {"template": {}}},
     });
-    crate::json::merge(&mut whole, &spec);
+    sampan_client::json::merge(&mut whole, &spec);
     object(json!({
         "metadata": {"namespace": "ns", "name": "tick", "uid": "uid-tick",
             "creationTimestamp": "2026-01-01T00:30:00Z"},

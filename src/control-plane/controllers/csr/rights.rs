@@ -5,10 +5,10 @@ use k8s_openapi::api::authorization::v1::SubjectAccessReview;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use sampan_client::Error;
 use sampan_client::client::target_of;
+use sampan_client::runtime::Lookup;
 use serde_json::{Value, json};
 
 use super::approve::{BOOTSTRAPPERS, returning_node};
-use crate::runtime::Lookup;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RequesterPermissions {

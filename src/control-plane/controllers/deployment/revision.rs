@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::json;
 
 use super::sets::{self, PlannedSet, PlannedSets};
-use crate::json;
 use crate::owner;
 
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus};
 use sampan_client::ObjectKey;
+use sampan_client::runtime::{Action, Plan, Step, WriteMode};
 use serde_json::json;
 
 use super::sets::{
@@ -10,7 +11,6 @@ use super::sets::{
 };
 use super::{Observed, replace_status, revision, scaling, status};
 use crate::owner;
-use crate::runtime::{Action, Plan, Step, WriteMode};
 
 /// The state of one reconcile.
 pub(super) struct Rollout<'a> {

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use sampan_client::ObjectKey;
+use sampan_client::runtime::{Action, EventNote, Step, WriteMode};
+use sampan_client::{ObjectKey, json};
 use serde_json::json;
 
 use super::revision;
-use crate::json;
 use crate::owner;
-use crate::runtime::{Action, EventNote, Step, WriteMode};
 
 /// One ReplicaSet, with what this reconcile has decided about it so far.
 pub(super) struct PlannedSet {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_client::json::nonzero;
 
 use super::rollout::Rollout;
 use super::sets::{PlannedSet, max_unavailable, replicas_of};
-use crate::json::nonzero;
 use crate::{owner, pods};
 
 const PROGRESSING: &str = "Progressing";

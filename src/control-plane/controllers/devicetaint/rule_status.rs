@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use sampan_client::claims::{claim_names, is_reserved_for, rule_selects};
+use sampan_client::runtime::{Action, Controller, Plan, Watches};
 use sampan_client::{Lister, ObjectKey};
 
 use super::{DeviceTaintController, NO_EXECUTE, borne_until, devices, selects, users};
-use crate::runtime::{Action, Controller, Plan, Watches};
 use crate::{Settings, owner, pods};
 
 const CONDITION: &str = "EvictionInProgress";
@@ -46,7 +46,7 @@ fn all_keys(rules: &Lister<DeviceTaintRule>) -> Vec<ObjectKey> {
         .collect()
 }
 
-impl Controller for TaintRuleStatusController {
+impl Controller<Settings> for TaintRuleStatusController {
     const NAME: &'static str = "device-taint-rule-status-controller";
     const IDENTITY: &'static str = DeviceTaintController::IDENTITY;
     const WORKERS: usize = 1;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_client::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
-use crate::runtime::{Action, Controller, Plan, Watches, WriteMode};
 use crate::{Settings, owner, pods};
 
 const CONDITION: &str = "DisruptionTarget";
@@ -19,7 +19,7 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct StaleDisruptionController(Lister<Pod>);
 
-impl Controller for StaleDisruptionController {
+impl Controller<Settings> for StaleDisruptionController {
     const NAME: &'static str = "disruption-stale-pod-controller";
     const IDENTITY: &'static str = "disruption-controller";
     const WORKERS: usize = 1;

@@ -7,16 +7,15 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus, UncountedTermina
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::ObjectKey;
+use sampan_client::json::nonzero;
+use sampan_client::runtime::{Action, EventNote, Plan};
 use sampan_reasons::job::LAST_EXIT;
 
 use super::policy::FailureAction;
 use super::tally::{Tally, has_valid_index, is_failed, is_succeeded, reaction};
 use super::verdict::{self, Verdict};
-use super::workers;
-use super::{JobSync, has_finalizer, release};
-use crate::json::nonzero;
+use super::{JobSync, has_finalizer, release, workers};
 use crate::owner;
-use crate::runtime::{Action, EventNote, Plan};
 
 /// Max pods counted in one reconcile, and max uncounted UIDs in the status.
 const MAX_UNCOUNTED: usize = 500;

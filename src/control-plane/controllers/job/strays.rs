@@ -5,11 +5,11 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
+use sampan_client::runtime::{Action, Controller, ObjectQuery, Plan, Step, Watches, WriteMode};
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::json;
 
 use super::{FINALIZER, has_finalizer};
-use crate::runtime::{Action, Controller, ObjectQuery, Plan, Step, Watches, WriteMode};
 use crate::{Settings, owner};
 
 pub struct StrayPodController {
@@ -17,7 +17,7 @@ pub struct StrayPodController {
     pods: Lister<Pod>,
 }
 
-impl Controller for StrayPodController {
+impl Controller<Settings> for StrayPodController {
     const NAME: &'static str = "job-stray-pod-controller";
     const IDENTITY: &'static str = "job-controller";
 
@@ -88,8 +88,8 @@ mod tests {
     use sampan_client::{Client, DeleteOptions};
 
     use super::*;
+    use crate::context::run;
     use crate::fixtures::{context, object};
-    use crate::runtime::run;
 
     fn pod(name: &str, owner: serde_json::Value) -> Pod {
         object(json!({"metadata": {"namespace": "ns", "name": name,

@@ -13,7 +13,7 @@ fn job(spec: Value) -> Job {
         "template": {"metadata": {"labels": {"job": "work"}},
             "spec": {"containers": [{"name": "c"}], "restartPolicy": "Never"}},
     });
-    crate::json::merge(&mut whole, &spec);
+    sampan_client::json::merge(&mut whole, &spec);
     object(json!({
         "metadata": {"namespace": "ns", "name": "work", "uid": "uid-work", "generation": 1},
         "spec": whole,
@@ -63,12 +63,12 @@ fn work_lines(plan: &Plan) -> Vec<String> {
 
 /// The status as it is after the plan.
 fn status(job: &Job, plan: &Plan) -> Value {
-    let mut whole = crate::json::to_value(job);
+    let mut whole = sampan_client::json::to_value(job);
     for step in &plan.actions {
         if let Action::Write { target, change, .. } = &step.action
             && target.resource.resource == "jobs"
         {
-            crate::json::merge(&mut whole, change);
+            sampan_client::json::merge(&mut whole, change);
         }
     }
     whole["status"].clone()

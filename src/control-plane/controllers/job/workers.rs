@@ -7,6 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{
     Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod, PodSpec,
 };
+use sampan_client::runtime::Plan;
 
 use super::indexes::{ANNOTATION, Indexes, index_of, inherited};
 use super::policy::FailureAction;
@@ -15,7 +16,6 @@ use super::tally::{
     has_valid_index, is_failed, reaction,
 };
 use super::{FINALIZER, JobSync, has_finalizer, release};
-use crate::runtime::Plan;
 use crate::{owner, pods};
 
 /// Max pods created or deleted in one reconcile.

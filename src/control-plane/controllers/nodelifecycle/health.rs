@@ -5,12 +5,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use sampan_client::ObjectKey;
+use sampan_client::runtime::{Action, EventNote, Plan, Step, WriteMode};
+use sampan_client::{ObjectKey, json};
 use serde_json::{Value, json};
 
 use super::{Disruption, Observed, Presence, condition, ready};
-use crate::runtime::{Action, EventNote, Plan, Step, WriteMode};
-use crate::{json, owner, pods};
+use crate::{owner, pods};
 
 /// Conditions that become Unknown when a node stops reporting.
 const VOUCHED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];

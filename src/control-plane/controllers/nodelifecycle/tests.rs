@@ -155,7 +155,7 @@ fn a_zone_that_is_down_loses_its_pods_to_the_others() {
     let note = |name: &str, ready: &str, zone: &str, labels: serde_json::Value| {
         let mut node = node(ready, json!(null));
         let mut all = json!({"topology.kubernetes.io/zone": zone});
-        crate::json::merge(&mut all, &labels);
+        sampan_client::json::merge(&mut all, &labels);
         node.metadata.name = Some(name.to_owned());
         node.metadata.labels = object(all);
         let new = Arc::new(node.clone());

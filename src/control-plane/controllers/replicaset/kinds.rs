@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::{
 };
 use sampan_api::Selector;
 use sampan_client::ObjectKey;
+use sampan_client::runtime::Action;
 
 use super::PodSet;
 use crate::labels::{selector_of, selector_of_map};
-use crate::runtime::Action;
 
 impl PodSet for ReplicaSet {
     const CONTROLLER: &'static str = "replicaset-controller";

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use sampan_client::{ObjectKey, Resource};
+use sampan_client::runtime::{Action, EventNote, Plan, Step, WriteMode};
+use sampan_client::{ObjectKey, Resource, json};
 use serde_json::json;
 
 use super::{StatefulSetSync, identity};
-use crate::runtime::{Action, EventNote, Plan, Step, WriteMode};
-use crate::{json, owner};
+use crate::owner;
 
 /// Whether claims are deleted on scale-down, and when the set is deleted.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,12 +9,12 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::ObjectKey;
+use sampan_client::runtime::{Action, EventNote, Plan, Step, WriteMode};
 use serde_json::json;
 
 use super::identity::{self, POD_NAME_LABEL};
 use super::{StatefulSetSync, claims, revision_of};
 use crate::deployment::scaled;
-use crate::runtime::{Action, EventNote, Plan, Step, WriteMode};
 use crate::{owner, pods};
 
 pub(super) fn is_rolling(spec: &StatefulSetSpec) -> bool {

@@ -30,8 +30,8 @@ struct World {
 }
 
 fn change_one<K: serde::Serialize + serde::de::DeserializeOwned>(one: &mut K, change: &Value) {
-    let mut whole = crate::json::to_value(one);
-    crate::json::merge(&mut whole, change);
+    let mut whole = sampan_client::json::to_value(one);
+    sampan_client::json::merge(&mut whole, change);
     *one = object(whole);
 }
 

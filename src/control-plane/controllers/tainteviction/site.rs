@@ -13,12 +13,12 @@ use k8s_openapi::api::core::v1::{
 };
 use parking_lot::Mutex;
 use sampan_api::link;
+use sampan_client::runtime::Watches;
 use sampan_client::site::{self, Relation};
 use sampan_client::{Change, Lister, ObjectKey};
 use tokio::time::Instant;
 
 use super::evicting_taints;
-use crate::runtime::Watches;
 use crate::{affinity, labels, nodes, owner, pods};
 
 /// The nodes of a site lose and regain their uplink together, but the servers notice it for each at another time.

@@ -7,12 +7,11 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use sampan_api::{Meta, Reason, Status, Target};
-use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Recorder, optional};
 use serde_json::Value;
 
 use super::plan::{Action, EventNote, LiveOwner, Plan, Step, WriteMode};
-use super::watches::{Marks, Views};
-use crate::json;
+use super::views::{Expectation, MAX_WAIT, Marks, Sign, Views, key_of};
+use crate::{Client, Error, ListParams, ObjectKey, Patch, Recorder, json, optional};
 
 /// A read-only request to the API server.
 pub enum Lookup {
@@ -46,7 +45,7 @@ impl Failure {
     }
 }
 
-pub(crate) struct Executor {
+pub struct Executor {
     client: Client,
     shared: Client,
     recorder: Recorder,
@@ -56,7 +55,7 @@ pub(crate) struct Executor {
 /// The target of a successful step and the API server's response.
 struct CompletedWrite {
     target: Target,
-    deleted_uid: Option<String>,
+    is_deletion: bool,
     answer: Bytes,
 }
 
@@ -67,7 +66,7 @@ struct PlanExecution {
 }
 
 impl Executor {
-    pub(crate) fn new(client: Client, shared: Client, recorder: Recorder, views: Views) -> Self {
+    pub fn new(client: Client, shared: Client, recorder: Recorder, views: Views) -> Self {
         Self {
             client,
             shared,
@@ -76,7 +75,7 @@ impl Executor {
         }
     }
 
-    pub(crate) async fn read(&self, lookups: Vec<Lookup>) -> Vec<Result<Bytes, Error>> {
+    pub async fn read(&self, lookups: Vec<Lookup>) -> Vec<Result<Bytes, Error>> {
         let answers = lookups.into_iter().map(|lookup| async move {
             match lookup {
                 Lookup::Get(target) => self.client.get_raw(&target).await,
@@ -87,12 +86,12 @@ impl Executor {
     }
 
     /// To be taken before anything is observed.
-    pub(crate) fn marks(&self) -> Marks {
+    pub fn marks(&self) -> Marks {
         self.views.marks()
     }
 
     /// `on_failure` receives the serious failures and may replace the planned status. Returns the first failure.
-    pub(crate) async fn execute(
+    pub async fn execute(
         &self,
         plan: Plan,
         marks: Marks,
@@ -197,7 +196,7 @@ impl Executor {
                 return Ok(None);
             }
         }
-        let mut deleted_uid = None;
+
         let answer = match &step.action {
             Action::Create { target, object } => {
                 self.client.create_raw(target, object.clone()).await?
@@ -213,17 +212,12 @@ impl Executor {
                 change,
             } => self.write(target, *form, &change.make(), course).await?,
             Action::Delete {
-                target,
-                uid,
-                options,
-            } => {
-                deleted_uid = Some(uid.clone());
-                self.client.delete_raw(target, options).await?
-            }
+                target, options, ..
+            } => self.client.delete_raw(target, options).await?,
         };
         Ok(Some(CompletedWrite {
             target: step.action.target().clone(),
-            deleted_uid,
+            is_deletion: matches!(step.action, Action::Delete { .. }),
             answer,
         }))
     }
@@ -290,17 +284,17 @@ impl Executor {
             return Ok(written.answer.clone());
         }
         let resource = &target.resource;
-        let view = self.views.get(&resource.group, &resource.resource);
+        let view = self.views.of(target).pop();
         let key = key_of(target);
-        if let Some(view) = view
-            && let Some(bytes) = view.bytes(&key)
+        if let Some(view) = &view
+            && let Some(entry) = view.lister.cache.get(&key)
         {
             // With the newer resourceVersion, a decision based on the older object would be accepted.
             if course.marks.has_changed(view, &key) {
                 let why = format!("{} {key} has been modified", resource.resource);
                 return Err(Error::Api(Status::new(Reason::Conflict, why)));
             }
-            return Ok(bytes);
+            return Ok(entry.object().clone());
         }
         let whole = Target {
             subresource: None,
@@ -310,19 +304,13 @@ impl Executor {
     }
 
     async fn wait_until_seen(&self, written: &CompletedWrite) {
-        let resource = &written.target.resource;
-        let Some(view) = self.views.get(&resource.group, &resource.resource) else {
-            return;
-        };
-        if let Some(uid) = &written.deleted_uid {
-            view.wait_gone(&key_of(&written.target), uid).await;
-            return;
-        }
-        let revision = Meta::from_bytes(&written.answer)
-            .ok()
-            .and_then(|meta| meta.resource_version.parse().ok());
-        if let Some(revision) = revision {
-            view.wait_for(revision).await;
+        for expected in self.views.expect(
+            &written.target,
+            written.is_deletion,
+            &written.answer,
+            MAX_WAIT,
+        ) {
+            expected.wait().await;
         }
     }
 
@@ -347,8 +335,7 @@ impl Executor {
     /// Waits until the cache shows the object, or for a creation the collection, as it is now.
     async fn catch_up(&self, action: &Action) -> Result<(), Error> {
         let target = action.target();
-        let resource = &target.resource;
-        let Some(view) = self.views.get(&resource.group, &resource.resource) else {
+        let Some(view) = self.views.of(target).pop() else {
             return Ok(());
         };
         let collection = Target {
@@ -366,7 +353,9 @@ impl Executor {
             name.map(|name| ObjectKey::new(target.namespace.clone().unwrap_or_default(), name));
         // If the list is empty, wait for this UID to leave the cache: an object with the same name may be created at
         // once.
-        let shown = key.as_ref().and_then(|key| view.uid(key));
+        let shown = key
+            .as_ref()
+            .and_then(|key| Some(view.lister.cache.get(key)?.meta.uid.clone()));
         let params = match name {
             Some(name) => ListParams::fields(format!("metadata.name={name}")),
             None => ListParams::default(),
@@ -379,11 +368,12 @@ impl Executor {
         let revision = metas
             .filter_map(|meta| meta.resource_version.parse().ok())
             .max();
-        match (revision, key, shown) {
-            (Some(revision), ..) => view.wait_for(revision).await,
-            (None, Some(key), Some(uid)) => view.wait_replaced(&key, &uid).await,
-            (None, ..) => {}
-        }
+        let sign = match (revision, key, shown) {
+            (Some(revision), ..) => Sign::Revision(revision),
+            (None, Some(key), Some(uid)) => Sign::Removed(key, uid),
+            (None, ..) => return Ok(()),
+        };
+        Expectation::new(view, sign, MAX_WAIT).wait().await;
         Ok(())
     }
 
@@ -392,13 +382,6 @@ impl Executor {
         self.recorder
             .record(note.about.clone(), note.warning, note.reason, message);
     }
-}
-
-fn key_of(target: &Target) -> ObjectKey {
-    ObjectKey::new(
-        target.namespace.clone().unwrap_or_default(),
-        target.name.clone().unwrap_or_default(),
-    )
 }
 
 fn name_of(written: &CompletedWrite) -> Cow<'_, str> {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use sampan_client::recorder::reference_to;
-use sampan_client::{Reconciler, Recorder, Resource};
 use tokio::time::Instant;
+
+use crate::recorder::reference_to;
+use crate::{Reconciler, Recorder, Resource};
 
 /// Events expire after an hour.
 const REPEAT: Duration = Duration::from_secs(30 * 60);

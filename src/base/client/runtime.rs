@@ -3,10 +3,13 @@
 //! A [`Controller`] declares its watches, observes the state for a key (from listers only) and computes a plan as a
 //! pure function. The runtime provides queueing, concurrency, back-off, ordered execution, waiting for the cache to
 //! reflect writes, events, spans and metrics.
+//!
+//! A [`Reconciler`](sampan_controllers::Reconciler) is the form with one key, whose informers start on demand.
 
 pub mod execute;
 pub mod metrics;
 pub mod plan;
+pub(crate) mod views;
 pub mod watches;
 
 use std::fmt::Display;
@@ -20,53 +23,29 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use sampan_api::Reason;
-use sampan_client::{Client, Error, Informers, ObjectKey, Queue, Recorder};
-use sampan_util::{Shutdown, task};
+use sampan_util::{Clock, Shutdown, task};
 use tracing::Instrument;
+
+use crate::{Client, Error, Informers, ObjectKey, Queue, Recorder};
+use execute::Executor;
 
 pub use execute::{Failure, Lookup, Outcome};
 pub use plan::{Action, DeferredChange, EventNote, LiveOwner, ObjectQuery, Plan, Step, WriteMode};
 pub use watches::Watches;
 
-use crate::Settings;
-use crate::garbage::DeletionListeners;
-use execute::Executor;
-
-/// Returns the client for a controller's identity.
-pub type ClientOf = Arc<dyn Fn(&str) -> Client + Send + Sync>;
-
-/// What all controllers share.
-pub struct Context {
-    /// The shared read client: for informers, and for barriers after uncertain writes.
+/// What the controllers of one component share.
+#[derive(Clone)]
+pub struct Runtime {
+    /// The read client: for barriers after uncertain writes.
     pub shared: Client,
-    pub client_of: ClientOf,
     pub informers: Informers,
-    pub settings: Settings,
+    pub clock: Clock,
+    pub metrics: metrics::Metrics,
     pub shutdown: Shutdown,
-    /// Reports object deletions.
-    pub departures: DeletionListeners,
 }
 
-impl Context {
-    pub fn now(&self) -> Timestamp {
-        Timestamp::try_from(self.settings.clock.now()).unwrap_or(Timestamp::UNIX_EPOCH)
-    }
-}
-
-/// One line in the list of controllers.
-pub struct Entry {
-    pub name: &'static str,
-    pub run: fn(Arc<Context>) -> BoxFuture<'static, ()>,
-}
-
-pub const fn entry<C: Controller>() -> Entry {
-    Entry {
-        name: C::NAME,
-        run: |context| run::<C>(context).boxed(),
-    }
-}
-
-pub trait Controller: Send + Sync + Sized + 'static {
+/// `Settings` is what its component knows at the start.
+pub trait Controller<Settings>: Send + Sync + Sized + 'static {
     const NAME: &'static str;
     /// The controller's service account in `kube-system`.
     const IDENTITY: &'static str = Self::NAME;
@@ -102,44 +81,47 @@ pub trait Controller: Send + Sync + Sized + 'static {
 }
 
 /// Runs one controller until shutdown.
-pub async fn run<C: Controller>(context: Arc<Context>) {
+pub async fn run<C: Controller<S>, S: 'static>(runtime: Runtime, client: Client, settings: &S) {
     let queue = Queue::new();
-    let mut watches = Watches::new(&context.informers, queue.clone());
-    let controller = C::new(&mut watches, &context.settings);
+    let mut watches = Watches::new(&runtime.informers, queue.clone());
+    let controller = C::new(&mut watches, settings);
     let views = watches.into_views();
     views.synced().await;
-    if context.shutdown.is_triggered() {
+    if runtime.shutdown.is_triggered() {
         return;
     }
-    let client = (context.client_of)(C::IDENTITY);
+
     let recorder = Recorder::new(client.clone(), C::COMPONENT, "");
-    let executor = Executor::new(client, context.shared.clone(), recorder, views);
+    let executor = Executor::new(client, runtime.shared.clone(), recorder, views);
     let running = Arc::new(Running {
         controller,
         executor,
-        context: Arc::clone(&context),
+        clock: runtime.clock.clone(),
         queue: queue.clone(),
     });
-    work(C::NAME, C::WORKERS, &context, queue, move |key| {
+    work(C::NAME, C::WORKERS, runtime, queue, move |key| {
         let running = Arc::clone(&running);
         async move { running.reconcile(&key).await }
     })
     .await;
 }
 
-struct Running<C: Controller> {
-    controller: C,
-    executor: Executor,
-    context: Arc<Context>,
-    queue: Queue<ObjectKey>,
-}
-
 /// A reconcile that takes longer than this is followed by an equally long pause for its key: an owner of thousands of
 /// pods is requeued by every change to each of them.
 const LONG: Duration = Duration::from_millis(2);
 
-impl<C: Controller> Running<C> {
-    async fn reconcile(&self, key: &ObjectKey) -> Result<Option<Duration>, Error> {
+struct Running<C> {
+    controller: C,
+    executor: Executor,
+    clock: Clock,
+    queue: Queue<ObjectKey>,
+}
+
+impl<C> Running<C> {
+    async fn reconcile<S>(&self, key: &ObjectKey) -> Result<Option<Duration>, Error>
+    where
+        C: Controller<S>,
+    {
         let started = tokio::time::Instant::now();
         let marks = self.executor.marks();
         let Some(mut observed) = self.controller.observe(key) else {
@@ -149,7 +131,7 @@ impl<C: Controller> Running<C> {
         if !lookups.is_empty() {
             C::found(&mut observed, self.executor.read(lookups).await);
         }
-        let now = self.context.now();
+        let now = self.clock.timestamp();
         let plan = C::reconcile(&observed, now);
         let thought = started.elapsed();
         if thought > LONG {
@@ -168,10 +150,10 @@ impl<C: Controller> Running<C> {
 
 /// Passes the queue's keys to `handle`, `workers` at a time, until shutdown. A key is requeued with back-off if
 /// `handle` fails or panics, or after the delay that `handle` returns.
-pub(crate) async fn work<T, H, F>(
+pub async fn work<T, H, F>(
     name: &'static str,
     workers: usize,
-    context: &Arc<Context>,
+    runtime: Runtime,
     queue: Queue<T>,
     handle: H,
 ) where
@@ -180,7 +162,7 @@ pub(crate) async fn work<T, H, F>(
     F: Future<Output = Result<Option<Duration>, Error>> + Send + 'static,
 {
     let handle = Arc::new(move |key| task::boxed(handle(key)));
-    run_workers(name, workers, Arc::clone(context), queue, handle).await;
+    run_workers(name, workers, Arc::new(runtime), queue, handle).await;
 }
 
 /// One reconcile. Boxed, or each of the many idle workers would hold the space for it.
@@ -190,17 +172,14 @@ type Attempt = BoxFuture<'static, Result<Option<Duration>, Error>>;
 fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
     name: &'static str,
     workers: usize,
-    context: Arc<Context>,
+    runtime: Arc<Runtime>,
     queue: Queue<T>,
     handle: Arc<dyn Fn(T) -> Attempt + Send + Sync>,
 ) -> BoxFuture<'static, ()> {
     let figures = queue.clone();
-    context
-        .settings
-        .metrics
-        .follow(name, move || figures.metrics());
+    runtime.metrics.follow(name, move || figures.metrics());
     let workers = (0..workers).map(|_| {
-        let (queue, handle, context) = (queue.clone(), Arc::clone(&handle), Arc::clone(&context));
+        let (queue, handle, runtime) = (queue.clone(), Arc::clone(&handle), Arc::clone(&runtime));
         task::spawn(name, async move {
             while let Some(key) = queue.next().await {
                 let span = tracing::info_span!("reconcile", controller = name, key = %key);
@@ -209,8 +188,8 @@ fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
                 // second time.
                 tokio::select! {
                     biased;
-                    () = context.shutdown.wait() => return,
-                    () = work_on(name, &key, attempt, &queue, &context).instrument(span) => {}
+                    () = runtime.shutdown.wait() => return,
+                    () = work_on(name, &key, attempt, &queue, &runtime).instrument(span) => {}
                 }
                 queue.done(&key);
             }
@@ -218,7 +197,7 @@ fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
     });
     let running = join_all(workers);
     Box::pin(async move {
-        context.shutdown.wait().await;
+        runtime.shutdown.wait().await;
         queue.close();
         running.await;
     })
@@ -236,26 +215,24 @@ async fn work_on<T: Clone + Eq + Hash>(
     key: &T,
     attempt: Attempt,
     queue: &Queue<T>,
-    context: &Context,
+    runtime: &Runtime,
 ) {
     let started = Instant::now();
-    context.settings.metrics.begun(name, started);
+    runtime.metrics.begun(name, started);
     let result = match AssertUnwindSafe(attempt).catch_unwind().await {
-        Ok(Ok(requeue_after)) => {
-            queue.forget(key);
-            if let Some(after) = requeue_after {
-                queue.add_after(key.clone(), after);
-            }
-            "success"
-        }
-        Ok(Err(error)) => {
-            let again = queue.add_rate_limited(key.clone());
-            if error.is_conflict() || awaits_upgrade(&error) || context.shutdown.is_triggered() {
-                tracing::debug!(%error, ?again, "retrying");
-            } else {
-                tracing::warn!(%error, ?again, "reconcile failed, retrying");
-            }
-            "error"
+        Ok(result) => {
+            let quiet_failures = match &result {
+                Err(error)
+                    if error.is_conflict()
+                        || awaits_upgrade(error)
+                        || runtime.shutdown.is_triggered() =>
+                {
+                    u32::MAX
+                }
+                _ => 0,
+            };
+            requeue(name, queue, key, &result, quiet_failures);
+            if result.is_ok() { "success" } else { "error" }
         }
         Err(_) => {
             let again = queue.add_rate_limited(key.clone());
@@ -263,5 +240,48 @@ async fn work_on<T: Clone + Eq + Hash>(
             "panic"
         }
     };
-    context.settings.metrics.reconciled(name, result, started);
+    runtime.metrics.reconciled(name, result, started);
+}
+
+/// Conflicts and a server that is still starting pass within this many tries.
+pub(crate) const QUIET_FAILURES: u32 = 4;
+
+/// Like [`work`], one key at a time in the caller's task, until the queue is closed.
+pub async fn work_in_turn<F: Future<Output = Result<(), Error>>>(
+    name: &str,
+    queue: &Queue<ObjectKey>,
+    handle: impl Fn(&ObjectKey) -> F,
+) {
+    while let Some(key) = queue.next().await {
+        let result = handle(&key).await.map(|()| None);
+        tracing::info_span!("reconcile", %key)
+            .in_scope(|| requeue(name, queue, &key, &result, QUIET_FAILURES));
+        queue.done(&key);
+    }
+}
+
+/// Schedules a key's next reconcile from the result of its last one.
+pub(crate) fn requeue<T: Clone + Eq + Hash>(
+    controller: &str,
+    queue: &Queue<T>,
+    key: &T,
+    result: &Result<Option<Duration>, Error>,
+    quiet_failures: u32,
+) {
+    match result {
+        Ok(requeue_after) => {
+            queue.forget(key);
+            if let Some(after) = requeue_after {
+                queue.add_after(key.clone(), *after);
+            }
+        }
+        Err(error) => {
+            let again = queue.add_rate_limited(key.clone());
+            if queue.failures(key) > quiet_failures {
+                tracing::warn!(controller, %error, ?again, "reconcile failed, retrying");
+            } else {
+                tracing::debug!(controller, %error, ?again, "retrying");
+            }
+        }
+    }
 }

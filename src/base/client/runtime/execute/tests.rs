@@ -3,14 +3,12 @@
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::Verb;
-use sampan_client::Informers;
-use sampan_client::testing::{FakeServer, failure};
-use sampan_client::{DeleteOptions, Lister, Queue};
 use sampan_util::Shutdown;
 
 use super::*;
-use crate::runtime::watches::View;
 use crate::runtime::{ObjectQuery, Watches};
+use crate::testing::{FakeServer, failure};
+use crate::{DeleteOptions, Informers, Lister, Queue};
 
 fn pod(name: &str) -> Pod {
     Pod {
@@ -286,13 +284,19 @@ async fn what_the_cache_has_not_heard_of_yet_is_asked_for() {
 #[tokio::test]
 async fn a_namesake_ends_the_wait_for_what_is_gone() {
     let server = FakeServer::new();
-    let (_, lister) = executor(&server).await;
+    let (executor, lister) = executor(&server).await;
     let client = server.client();
     let first = client.create(&pod("web")).await.unwrap();
     let revision = first.metadata.resource_version.unwrap().parse().unwrap();
     lister.wait_for(revision).await;
     let (key, uid) = (ObjectKey::new("ns", "web"), first.metadata.uid.unwrap());
-    let gone = lister.wait_replaced(&key, &uid);
+    let view = executor
+        .views
+        .of(&crate::client::target_of::<Pod>(None, None))
+        .remove(0);
+    let expected = Expectation::new(view, Sign::Removed(key, uid), MAX_WAIT);
+    assert!(expected.is_open());
+    let gone = expected.wait();
     let replaced = async {
         let options = DeleteOptions::default();
         client

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use sampan_client::QueueMetrics;
 use sampan_util::metrics::family;
+
+use crate::QueueMetrics;
 
 /// Cheap to clone; outlives a restart of the controllers.
 #[derive(Clone, Default)]

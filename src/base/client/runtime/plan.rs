@@ -7,13 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::ObjectReference;
 use sampan_api::Target;
-use sampan_client::client::target_of;
-use sampan_client::recorder::reference_to;
-use sampan_client::{DeleteOptions, ListParams, ObjectKey, Resource};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::json;
+use crate::client::target_of;
+use crate::recorder::reference_to;
+use crate::{DeleteOptions, ListParams, ObjectKey, Resource, json};
 
 /// How a change is sent to the API server; a controller's RBAC role determines which modes it can use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

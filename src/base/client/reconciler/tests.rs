@@ -1,0 +1,77 @@
+#![allow(clippy::unwrap_used)]
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use sampan_api::Verb;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::*;
+use crate::testing::FakeServer;
+use crate::{DeleteOptions, Patch};
+
+fn map(name: &str, app: &str) -> ConfigMap {
+    serde_json::from_value(
+        json!({"metadata": {"namespace": "ns", "name": name, "labels": {"app": app}}}),
+    )
+    .unwrap()
+}
+
+async fn selected(api: &Reconciler) -> usize {
+    api.follow_with::<ConfigMap>(None, ListParams::labels("app=ours"), |_| true)
+        .await
+        .list(None)
+        .len()
+}
+
+async fn lagging(delay: Duration) -> (FakeServer, Reconciler) {
+    let server = FakeServer::new();
+    server.delay_events("configmaps", delay);
+    let api = Reconciler::new(server.client(), Shutdown::new());
+    assert_eq!(selected(&api).await, 0);
+    (server, api)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_cache_shows_each_own_write() {
+    let (_, api) = lagging(SHORT_WAIT / 4).await;
+    api.client.create(&map("a", "ours")).await.unwrap();
+    assert_eq!(selected(&api).await, 1);
+
+    api.client.create(&map("b", "ours")).await.unwrap();
+    api.client
+        .delete::<ConfigMap>(Some("ns"), "b", &DeleteOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(selected(&api).await, 1);
+
+    let relabel = Patch::Merge(json!({"metadata": {"labels": {"app": "other"}}}));
+    api.client
+        .patch::<ConfigMap>(Some("ns"), "a", &relabel)
+        .await
+        .unwrap();
+    // The fake server sends no event for an object that leaves a selection, so the wait for that event runs to its end.
+    let began = Instant::now();
+    selected(&api).await;
+    assert_eq!(began.elapsed(), SHORT_WAIT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_link_delays_once_and_only_for_a_write_that_the_cache_would_show() {
+    let (server, api) = lagging(Duration::from_hours(1)).await;
+    let began = Instant::now();
+    api.client.create(&map("a", "other")).await.unwrap();
+    server.fail_next(
+        Verb::Create,
+        "configmaps",
+        Error::Unreachable(String::new()),
+    );
+    api.client.create(&map("b", "ours")).await.unwrap_err();
+    selected(&api).await;
+    assert_eq!(began.elapsed(), Duration::ZERO);
+
+    api.client.create(&map("b", "ours")).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(selected(&api).await, 0);
+        assert_eq!(began.elapsed(), SHORT_WAIT);
+    }
+}

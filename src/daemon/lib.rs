@@ -10,6 +10,7 @@ mod admission;
 mod agent;
 mod api_listener;
 mod audit;
+pub mod backups;
 mod ca_rotation;
 mod certificates;
 pub mod components;

@@ -123,3 +123,11 @@ impl OwnNode {
         pods.iter().flat_map(|pod| host_ports(pod)).collect()
     }
 }
+
+pub fn name(node: &Node) -> &str {
+    node.metadata.name.as_deref().unwrap_or_default()
+}
+
+pub fn boot_id(node: &Node) -> Option<&String> {
+    Some(&node.status.as_ref()?.node_info.as_ref()?.boot_id)
+}

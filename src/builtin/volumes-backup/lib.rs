@@ -199,17 +199,6 @@ async fn record(
     volumes: &[String],
     outcome: &Outcome,
 ) -> Result<(), Error> {
-    record_at(client, node, volumes, outcome, Timestamp::now()).await
-}
-
-/// The next backup is scheduled from `now`.
-async fn record_at(
-    client: &Client,
-    node: &str,
-    volumes: &[String],
-    outcome: &Outcome,
-    now: Timestamp,
-) -> Result<(), Error> {
     for name in volumes {
         let Some(volume) = Volume::get(client, name)
             .await?
@@ -217,32 +206,7 @@ async fn record_at(
         else {
             continue;
         };
-        let status = match outcome
-            .captured
-            .iter()
-            .find(|one| one.snapshot.volume == *name)
-        {
-            Some(Captured {
-                snapshot,
-                pause_millis,
-                warning,
-                newer_snapshot,
-            }) => Status {
-                last_success: Some(snapshot.time),
-                consistency: Some(snapshot.consistency),
-                warning: warning.clone(),
-                newer_snapshot: newer_snapshot.clone(),
-                bytes: Some(snapshot.allocated_bytes),
-                pause_millis: Some(*pause_millis),
-                position: snapshot.is_numbered().then(|| snapshot.position()),
-                mount_point: outcome.mount_points.get(name).cloned(),
-                recovered_from: volume.status().recovered_from,
-                ..Status::succeeded(now)
-            },
-            None => volume
-                .status()
-                .failed(now, outcome.error.clone().unwrap_or_default()),
-        };
+        let status = status_after(&volume, outcome, Timestamp::now());
         annotate(
             client,
             name,
@@ -281,6 +245,37 @@ fn group_of(first: &Volume, all: &[Volume], pods: &[Pod]) -> Vec<Volume> {
 
 fn names(volumes: &[Volume]) -> Vec<String> {
     volumes.iter().map(|volume| volume.name.clone()).collect()
+}
+
+/// A volume's status after a backup. The next one is scheduled from `now`.
+fn status_after(volume: &Volume, outcome: &Outcome, now: Timestamp) -> Status {
+    let name = &volume.name;
+    match outcome
+        .captured
+        .iter()
+        .find(|one| one.snapshot.volume == *name)
+    {
+        Some(Captured {
+            snapshot,
+            pause_millis,
+            warning,
+            newer_snapshot,
+        }) => Status {
+            last_success: Some(snapshot.time),
+            consistency: Some(snapshot.consistency),
+            warning: warning.clone(),
+            newer_snapshot: newer_snapshot.clone(),
+            bytes: Some(snapshot.allocated_bytes),
+            pause_millis: Some(*pause_millis),
+            position: snapshot.is_numbered().then(|| snapshot.position()),
+            mount_point: outcome.mount_points.get(name).cloned(),
+            recovered_from: volume.status().recovered_from,
+            ..Status::succeeded(now)
+        },
+        None => volume
+            .status()
+            .failed(now, outcome.error.clone().unwrap_or_default()),
+    }
 }
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ use crate::repository::{Repository, blocking, lock};
 use crate::task::{Action, Extent, Outcome, Task};
 use crate::{Volume, freezer};
 use queue::Queue;
+
 pub use update::UpdateGuard;
 
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,6 +44,8 @@ const BACKGROUND_LOCK_TIMEOUT: Duration = Duration::from_hours(1);
 static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 pub struct Worker {
+    /// Takes the data directory. Blocking.
+    pub install_restic: fn(&std::path::Path) -> anyhow::Result<()>,
     pub settings: Settings,
     pub name: String,
     /// Acts as the node.
@@ -230,7 +233,8 @@ impl TaskRun<'_> {
         if self.is_background {
             restic.lock_timeout = BACKGROUND_LOCK_TIMEOUT;
         }
-        blocking(move || restic::ensure_installed(&restic.data_dir).map(|()| restic)).await
+        let install = self.install_restic;
+        blocking(move || install(&restic.data_dir).map(|()| restic)).await
     }
 }
 

@@ -340,25 +340,19 @@ pub(super) async fn submit(
     action: Action,
     is_background: bool,
 ) -> Result<String, Error> {
-    let (id, created) = (random_id(), Timestamp::now());
-    let task = json!(Task {
-        created,
+    let id = random_id();
+    let task = Task {
+        created: Timestamp::now(),
         is_background,
-        action
-    });
-    patch(
-        client,
-        node,
-        json!({format!("{VOLUME_TASK_PREFIX}{id}"): task.to_string()}),
-    )
-    .await?;
+        action,
+    };
+    patch(client, node, posting(&id, &task)).await?;
     Ok(id)
 }
 
 /// This cancels a task that still runs.
 pub(super) async fn remove(client: &Client, node: &str, id: &str) -> Result<(), Error> {
-    let both = json!({format!("{VOLUME_TASK_PREFIX}{id}"): null, format!("{VOLUME_REPORT_PREFIX}{id}"): null});
-    optional(patch(client, node, both).await).map(drop)
+    optional(patch(client, node, removal(id)).await).map(drop)
 }
 
 pub(super) async fn patch(client: &Client, node: &str, annotations: Value) -> Result<(), Error> {
@@ -368,4 +362,14 @@ pub(super) async fn patch(client: &Client, node: &str, annotations: Value) -> Re
 
 pub(super) fn random_id() -> String {
     format!("{:016x}", rand::random::<u64>())
+}
+
+/// The annotations of a merge patch that posts a task.
+pub(super) fn posting(id: &str, task: &Task) -> Value {
+    json!({format!("{VOLUME_TASK_PREFIX}{id}"): json!(task).to_string()})
+}
+
+/// The annotations of a merge patch that removes a task with its report.
+pub(super) fn removal(id: &str) -> Value {
+    json!({format!("{VOLUME_TASK_PREFIX}{id}"): null, format!("{VOLUME_REPORT_PREFIX}{id}"): null})
 }

@@ -216,7 +216,7 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     }
     apply_options(&mut policy, matches)?;
     let policy = policy.known()?;
-    restic::ensure_installed(&settings.data_dir)?;
+    sampan_daemon::backups::install_restic(&settings.data_dir)?;
     let password = match is_given {
         true => "Keep the password away from this cluster: nothing can be restored without it."
             .to_owned(),
@@ -397,7 +397,8 @@ pub(super) async fn address(settings: &Settings) -> Option<String> {
 pub(crate) async fn upload(settings: &Settings, capture: Capture) -> anyhow::Result<()> {
     let client = client(settings)?;
     let restic = Restic::on_server(&client, settings, Control::default()).await?;
-    let result = cluster::upload(&client, restic, capture).await;
+    let result =
+        cluster::upload(&client, restic, sampan_daemon::backups::for_upload(capture)).await;
     Config::record(&client, ClusterJob::Backup, &result).await?;
     result.context("cannot upload the cluster's backup")
 }

@@ -85,6 +85,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         name: host.identity.name.clone(),
         node_client: host.membership.kubelet.clone(),
         client: Box::new(client),
+        install_restic: crate::backups::install_restic,
     });
     Ok(Some(Instance::new(move |stop| {
         node::run(Arc::clone(&worker), stop).map(Ok)
@@ -96,13 +97,17 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
     let (settings, metrics) = (Arc::new(host.settings.clone()), Arc::<Metrics>::default());
     let exported = Arc::clone(&metrics);
     let run = move |stop| {
-        controller::run(
-            client.clone(),
-            Arc::clone(&settings),
-            host.plane.datastore.store(),
-            Arc::clone(&metrics),
-            stop,
-        )
+        let api = sampan_client::Reconciler::patient(client.clone(), stop);
+        let server = crate::backups::ThisServer {
+            settings: Arc::clone(&settings),
+            store: host.plane.datastore.store(),
+        };
+        let metrics = Arc::clone(&metrics);
+        async move {
+            let schedule = sampan_ops::backup::schedule::parse(&server.settings)?;
+            controller::run(api, Arc::new(server), schedule, metrics).await;
+            Ok(())
+        }
     };
     Ok(Some(
         Instance::new(run).with_metrics(move |out| exported.render(out)),

@@ -3,20 +3,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::{Client, Reconciler};
-use sampan_config::Settings;
-use sampan_ops::backup::{Capture, Sources, stored_password};
-use sampan_store::Store;
-use sampan_types::backup::{ClusterJob, Policy, SCHEDULE, Status};
+use sampan_types::backup::{ClusterJob, Policy, SCHEDULE};
 use serde_json::json;
 
-use super::{SETTLE, wake_at};
+use super::Server;
+use super::tasks::sleep_until;
 use crate::Volume;
 use crate::repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST, VOLUMES};
 use crate::repository::control::{Control, Job};
-use crate::repository::restic::{self, Restic};
+use crate::repository::restic::Restic;
 use crate::repository::{Repository, blocking, cluster, maintenance, offsite, setup, sha256};
 use crate::schedule::{self, Calendar, Frequency, Uploads};
 
@@ -24,31 +21,19 @@ const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// Prune and check lock the repository, so the first ones wait until the first backups are likely done.
 const FIRST_MAINTENANCE: SignedDuration = SignedDuration::from_hours(3);
 const COPY_INTERVAL: SignedDuration = SignedDuration::from_mins(10);
+const UNRECORDED_RETRY: Duration = Duration::from_secs(30);
 const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
 
 pub(super) struct Jobs {
-    settings: Arc<Settings>,
-    store: Arc<dyn Store>,
+    server: Arc<dyn Server>,
     /// The off-site jobs have a queue of their own, as a copy can take days.
     is_offsite: bool,
     /// The off-site repository that the running job uses.
     address: Option<String>,
     running: Option<Job<()>>,
-    last: Option<LastRun>,
-}
-
-/// The job that was started last.
-struct LastRun {
-    job: ClusterJob,
-    status_before: Status,
-    ended: Instant,
-}
-
-impl LastRun {
-    /// Whether the cache may still lack the job's result. The status is a job's last write, so no other change proves anything.
-    fn is_unseen(&self, cached: &Config) -> bool {
-        cached.status(self.job) == self.status_before && self.ended.elapsed() < SETTLE
-    }
+    has_run: bool,
+    /// When the last job ended, if it could not write its status, and so still looks due.
+    unrecorded_at: Option<Instant>,
 }
 
 pub(super) fn failures(config: &Config) -> impl Iterator<Item = String> {
@@ -62,14 +47,22 @@ pub(super) fn failures(config: &Config) -> impl Iterator<Item = String> {
 }
 
 impl Jobs {
-    pub(super) fn new(settings: Arc<Settings>, store: Arc<dyn Store>, is_offsite: bool) -> Self {
+    pub(super) fn new(server: Arc<dyn Server>, is_offsite: bool) -> Self {
         Self {
-            settings,
-            store,
+            server,
             is_offsite,
             address: None,
             running: None,
-            last: None,
+            has_run: false,
+            unrecorded_at: None,
+        }
+    }
+
+    /// Frees the queue if its job has ended.
+    pub(super) fn collect(&mut self) {
+        if let Some(result) = self.running.as_mut().and_then(Job::take_result) {
+            self.running = None;
+            self.unrecorded_at = result.is_err().then(Instant::now);
         }
     }
 
@@ -83,26 +76,17 @@ impl Jobs {
     ) {
         if self.is_offsite && self.address.as_deref() != config.offsite() {
             (self.address, self.running) = (config.offsite().map(str::to_owned), None);
-            self.last = None;
         }
-        if let Some(job) = &mut self.running {
-            if job.take_result().is_none() {
-                return;
-            }
-            self.running = None;
-            if let Some(last) = &mut self.last {
-                last.ended = Instant::now();
-            }
-        }
-        if self
-            .last
-            .as_ref()
-            .is_some_and(|last| last.is_unseen(config))
-        {
-            api.again_after(SETTLE);
+        if self.running.is_some() {
             return;
         }
-        let (now, digest) = (Timestamp::now(), digest(volumes));
+        if self
+            .unrecorded_at
+            .is_some_and(|time| time.elapsed() < UNRECORDED_RETRY)
+        {
+            return api.again_after(UNRECORDED_RETRY);
+        }
+        let (now, digest) = (api.clock.timestamp(), digest(volumes));
         let times = ClusterJob::ALL
             .into_iter()
             .filter(|job| job.is_offsite() == self.is_offsite)
@@ -118,24 +102,17 @@ impl Jobs {
             return;
         };
         if due > now {
-            wake_at(api, due);
+            api.again_after(sleep_until(due, now));
             return;
         }
-        let (client, settings, store) = (
-            api.client.clone(),
-            Arc::clone(&self.settings),
-            Arc::clone(&self.store),
-        );
+        let client = api.client.clone();
+        let server = Arc::clone(&self.server);
         let policy = config.settings();
         let request = config.text(BACKUP_REQUEST).to_owned();
-        let schedule = settings.backups.schedule.clone();
-        self.last = Some(LastRun {
-            job,
-            status_before: config.status(job),
-            ended: Instant::now(),
-        });
+        let schedule = server.settings().backups.schedule.clone();
+        self.has_run = true;
         self.running = Some(Job::spawn(api.waker(), |control| async move {
-            let result = execute(job, &client, settings, &*store, policy, control.clone()).await;
+            let result = execute(job, &client, server, policy, control.clone()).await;
             match &result {
                 // Stopped, or switched off meanwhile.
                 _ if control.is_cancelled()
@@ -169,14 +146,14 @@ impl Jobs {
         let (policy, status) = (config.policy(), config.status(job));
         let frequency = match job {
             ClusterJob::Setup => {
-                let wanted = options_digest(&self.settings)?;
+                let wanted = options_digest(&*self.server)?;
                 // `sampan backup setup` takes precedence.
                 let is_set = policy
                     .is_some_and(|policy| policy.options.is_none_or(|digest| digest == wanted));
                 return match (is_set, status.failures) {
                     (true, _) => None,
                     // Corrected options are tried at once.
-                    (false, failures) if failures == 0 || self.last.is_none() => Some(now),
+                    (false, failures) if failures == 0 || !self.has_run => Some(now),
                     (false, _) => Some(calendar.due(Frequency::OnSchedule, &status, now, now)),
                 };
             }
@@ -240,8 +217,8 @@ fn digest(volumes: &[Volume]) -> String {
     sha256(&lines.join("\n"))
 }
 
-fn options_digest(settings: &Settings) -> Option<String> {
-    let s3 = Some(&settings.backups.s3).filter(|s3| s3.is_enabled)?;
+fn options_digest(server: &dyn Server) -> Option<String> {
+    let s3 = Some(&server.settings().backups.s3).filter(|s3| s3.is_enabled)?;
     let flags = format!(
         "{} {} {:?}",
         s3.is_insecure, s3.skips_verification, s3.ca_file
@@ -257,36 +234,30 @@ fn options_digest(settings: &Settings) -> Option<String> {
         &flags,
     ];
     // Salted with the cluster's token, since more users may read the ConfigMap than the secret key.
-    Some(sha256(&json!([parts, token(settings).ok()]).to_string()))
-}
-
-fn token(settings: &Settings) -> anyhow::Result<String> {
-    stored_password(&settings.server_dir())
-        .context("cannot read the server's token")?
-        .context("the file server/token is missing")
+    Some(sha256(&json!([parts, server.token().ok()]).to_string()))
 }
 
 async fn execute(
     job: ClusterJob,
     client: &Client,
-    settings: Arc<Settings>,
-    store: &dyn Store,
+    server: Arc<dyn Server>,
     policy: Policy,
     control: Control,
 ) -> anyhow::Result<()> {
+    let settings = server.settings();
     let mut restic = if job == ClusterJob::Setup {
         // As in k3s, the token is what a restore needs.
         let repository = Repository {
-            password: token(&settings)?,
+            password: server.token()?,
             ..Repository::of_s3_options(&settings.backups.s3)?
         };
-        Restic::new(repository, &settings, control)
+        Restic::new(repository, settings, control)
     } else {
-        Restic::on_server(client, &settings, control).await?
+        Restic::on_server(client, settings, control).await?
     };
     restic.lock_timeout = LOCK_TIMEOUT;
-    let restic =
-        blocking(move || restic::ensure_installed(&restic.data_dir).map(|()| restic)).await?;
+    let installer = Arc::clone(&server);
+    blocking(move || installer.install_restic()).await?;
     match job {
         ClusterJob::Setup => {
             let prepared = blocking(move || setup::prepare(restic, true, None, || ())).await?;
@@ -294,7 +265,7 @@ async fn execute(
                 client,
                 &prepared,
                 Policy {
-                    options: options_digest(&settings),
+                    options: options_digest(&*server),
                     ..policy
                 },
             )
@@ -305,40 +276,12 @@ async fn execute(
             );
             Ok(())
         }
-        ClusterJob::Backup => {
-            if let Err(error) = sampan_ops::backup::flush(store).await {
-                tracing::warn!(%error, "the backup may lack the latest writes");
-            }
-            let capture = blocking(move || Capture::take(&Sources::of(&settings))).await?;
-            cluster::upload(client, restic, capture).await
-        }
+        ClusterJob::Backup => cluster::upload(client, restic, server.capture().await?).await,
         ClusterJob::Offsite => offsite::copy(client, restic, policy).await,
         ClusterJob::OffsiteCheck => offsite::maintain(client, restic).await,
         ClusterJob::Prune => maintenance::prune(client, restic).await,
         ClusterJob::Check => {
             maintenance::check(client, restic, maintenance::CheckScope::NextPart).await
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn only_its_status_shows_that_a_job_has_ended() {
-        let job = ClusterJob::Offsite;
-        let last = LastRun {
-            job,
-            status_before: Status::default(),
-            ended: Instant::now(),
-        };
-        let cached = |key: &str| {
-            let status = json!(Status::succeeded(Timestamp::UNIX_EPOCH)).to_string();
-            Config(serde_json::from_value(json!({"data": {key: status}})).unwrap())
-        };
-        assert!(last.is_unseen(&cached(ClusterJob::Backup.name())));
-        assert!(!last.is_unseen(&cached(job.name())));
     }
 }

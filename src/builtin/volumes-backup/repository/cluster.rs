@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::Client;
-use sampan_ops::backup::{Capture, Scratch};
+use sampan_ops::backup::Scratch;
 use sampan_pki::files::create_private_dir;
 use sampan_types::backup::Consistency;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,18 @@ use crate::Volume;
 use crate::plan::history;
 
 const FILE: &str = "cluster.tar.gz.age";
+
+/// Writes a backup file with this password, and returns its size.
+pub type WriteBackup = Box<dyn FnOnce(&Path, &str) -> anyhow::Result<u64> + Send>;
+
+/// A server's state, as it was captured at one revision.
+pub struct ClusterBackup {
+    pub server: String,
+    pub revision: u64,
+    /// Why it could not be restored.
+    pub problem: Option<String>,
+    pub write: WriteBackup,
+}
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -47,18 +59,18 @@ impl Recovery {
 }
 
 /// Refuses a backup with damaged keys: a restore would take it as the latest, and the retention would expire good ones for it.
-pub async fn upload(client: &Client, restic: Restic, capture: Capture) -> anyhow::Result<()> {
-    if let Some(problem) = capture.problem() {
+pub async fn upload(client: &Client, restic: Restic, capture: ClusterBackup) -> anyhow::Result<()> {
+    if let Some(problem) = &capture.problem {
         anyhow::bail!("it is not uploaded, because {problem}");
     }
     let password = owner_password(client).await?;
     let volumes = Volume::list(client).await?;
-    blocking(move || store(&restic, &capture, &volumes, &password)).await
+    blocking(move || store(&restic, capture, &volumes, &password)).await
 }
 
 fn store(
     restic: &Restic,
-    capture: &Capture,
+    capture: ClusterBackup,
     volumes: &[Volume],
     owner_password: &str,
 ) -> anyhow::Result<()> {
@@ -76,15 +88,15 @@ fn store(
             .any(|volume| !volume.is_static && volume.name == snapshot.volume)
     };
     let time = Timestamp::now();
-    let bytes = capture.write(&directory.join(FILE), Some(owner_password))?;
+    let bytes = (capture.write)(&directory.join(FILE), owner_password)?;
     let [host, tags] = Snapshot {
         host: CLUSTER.to_owned(),
         time,
         consistency: Consistency::Frozen,
-        node: capture.manifest.server.clone(),
+        node: capture.server,
         bytes,
         cluster: restic.repository.cluster.clone(),
-        order: history::next(&all, &restic.repository.cluster, capture.manifest.revision),
+        order: history::next(&all, &restic.repository.cluster, capture.revision),
         has_older_volumes: all
             .iter()
             .any(|snapshot| snapshot.cluster.is_empty() && is_of_own_volume(snapshot)),

@@ -119,14 +119,6 @@ impl Error {
     }
 }
 
-/// Installs restic if it is missing and this node was set up by `sampan install`.
-pub fn ensure_installed(data_dir: &Path) -> anyhow::Result<()> {
-    if sampan_ops::uninstall::installed_data_dir().as_deref() == Some(data_dir) {
-        sampan_installer::ensure_restic(&mut |line| tracing::info!("{line}"))?;
-    }
-    Ok(())
-}
-
 #[derive(Clone)]
 pub struct Restic {
     pub repository: Repository,

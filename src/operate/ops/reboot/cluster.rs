@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use sampan_client::nodes::{annotation, is_ready};
+use sampan_client::nodes::{self, annotation, is_ready};
 use sampan_client::site::is_remote;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
@@ -35,14 +35,6 @@ pub(super) struct Cluster {
     pub(super) replicated: Vec<ReplicatedVolume>,
 }
 
-pub(super) fn name_of(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
-}
-
-pub(super) fn boot_id(node: &Node) -> Option<&String> {
-    Some(&node.status.as_ref()?.node_info.as_ref()?.boot_id)
-}
-
 fn is_server(node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
     labels.is_some_and(|labels| labels.contains_key(SERVER_LABEL))
@@ -50,7 +42,7 @@ fn is_server(node: &Node) -> bool {
 
 pub(super) fn upgrade_obstacle(node: &Node) -> Option<String> {
     rollback_window(&node.metadata).filter(|_| is_ready(node))?;
-    let name = name_of(node);
+    let name = nodes::name(node);
     Some(format!(
         "{name} is being upgraded. If that has died: kubectl annotate node {name} {UPGRADE_TRIAL_SECONDS}-"
     ))
@@ -58,14 +50,16 @@ pub(super) fn upgrade_obstacle(node: &Node) -> Option<String> {
 
 impl Cluster {
     pub(super) fn node(&self, name: &str) -> Option<&Arc<Node>> {
-        self.nodes.iter().find(|node| name_of(node) == name)
+        self.nodes.iter().find(|node| nodes::name(node) == name)
     }
 
     /// A server also waits for the other nodes at home, since a command on it may be driving their tasks.
     pub(super) fn is_busy(&self, name: &str) -> bool {
         let is_server = self.node(name).is_some_and(|node| is_server(node));
         let mut busy = self.busy_nodes.iter().filter_map(|busy| self.node(busy));
-        busy.any(|node| name_of(node) == name || (is_server && is_ready(node) && !is_remote(node)))
+        busy.any(|node| {
+            nodes::name(node) == name || (is_server && is_ready(node) && !is_remote(node))
+        })
     }
 
     /// Why the machine must stay on for now.
@@ -101,11 +95,12 @@ impl Cluster {
                 .iter()
                 .flat_map(|status| &status.addresses)
                 .flatten();
-            voter.name == name_of(node) || addresses.any(|own| voter.hosts.contains(&own.address))
+            voter.name == nodes::name(node)
+                || addresses.any(|own| voter.hosts.contains(&own.address))
         };
         let here = self.etcd_voters.iter().filter(is_here).count();
         (here > 0 && here * 2 >= self.etcd_voters.len())
-            .then(|| format!("etcd would have no quorum without {}", name_of(node)))
+            .then(|| format!("etcd would have no quorum without {}", nodes::name(node)))
     }
 
     /// Between the tasks of a restore or an undo, only the hold shows it. Its command may run on any server.

@@ -10,7 +10,7 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::client::target_of;
 use sampan_client::crd::{self, SINGLETON};
-use sampan_client::nodes::is_ready;
+use sampan_client::nodes::{self, is_ready};
 use sampan_client::{Client, Error, ListParams, Patch, Resource, Waiter};
 use sampan_cluster::ha::members::MemberView;
 use sampan_installer::signature::Version;
@@ -19,7 +19,7 @@ use sampan_types::reboot::{RebootPlan, Run};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{boot_id, name_of, quorum_obstacle};
+use super::cluster::quorum_obstacle;
 use super::host;
 
 const READER_ROLE: &str = "sampan:reboot-plan-reader";
@@ -55,14 +55,18 @@ fn takes_orders(node: &Node) -> bool {
 
 impl Request {
     pub(super) fn plan(&self, nodes: &[Node], members: &[MemberView]) -> anyhow::Result<Run> {
-        let find = |name: &str| nodes.iter().find(|node| name_of(node) == name);
+        let find = |name: &str| nodes.iter().find(|node| nodes::name(node) == name);
         // As the leader, it would leave the run and its cordon as they are.
         for server in members.iter().filter_map(|member| find(&member.name)) {
-            ensure!(takes_orders(server), "{} needs an upgrade", name_of(server));
+            ensure!(
+                takes_orders(server),
+                "{} needs an upgrade",
+                nodes::name(server)
+            );
         }
         let mut names = BTreeSet::from_iter(self.names.iter().map(String::as_str));
         if names.is_empty() {
-            names.extend(nodes.iter().map(name_of));
+            names.extend(nodes.iter().map(nodes::name));
             names.extend(members.iter().map(|member| member.name.as_str()));
         }
 
@@ -79,7 +83,7 @@ impl Request {
                 Some(node) if !is_ready(node) => "is not Ready",
                 Some(node) if !takes_orders(node) => "needs an upgrade",
                 Some(node) => {
-                    let id = boot_id(node).cloned().unwrap_or_default();
+                    let id = nodes::boot_id(node).cloned().unwrap_or_default();
                     run.boot_ids.insert(name.to_owned(), id);
                     run.queue.push(name.to_owned());
                     continue;
@@ -240,7 +244,7 @@ pub fn pending(node: &Node) -> Option<String> {
     let found =
         conditions.find(|found| found.type_ == host::CONDITION && found.status == "True")?;
     let why = found.message.as_ref()?.escape_debug();
-    let name = name_of(node);
+    let name = nodes::name(node);
     Some(format!(
         "reboot: pending on {name} ({why}); on a server: sudo sampan node reboot {name}"
     ))

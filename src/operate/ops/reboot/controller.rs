@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{
-    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, crd, site,
+    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, crd, nodes, site,
 };
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
@@ -19,7 +19,7 @@ use sampan_types::replicated::ReplicatedVolume;
 use sampan_util::{Shutdown, clock, disk};
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, name_of};
+use super::cluster::Cluster;
 use super::command::Request;
 use super::steps::{self, Verdict};
 use super::{host, order};
@@ -139,7 +139,7 @@ impl<S: Server> Controller<S> {
         for node in &nodes {
             if let Some(patch) = order::node_patch(&plan, node) {
                 client
-                    .patch::<Node>(None, name_of(node), &Patch::Merge(patch))
+                    .patch::<Node>(None, nodes::name(node), &Patch::Merge(patch))
                     .await?;
             }
         }
@@ -152,7 +152,7 @@ impl<S: Server> Controller<S> {
         let busy_nodes = nodes
             .iter()
             .filter(|node| self.server.is_busy(node))
-            .map(|node| name_of(node).to_owned())
+            .map(|node| nodes::name(node).to_owned())
             .collect();
         let etcd_voters = self.server.etcd_voters().await;
         Ok(Cluster {

@@ -17,7 +17,7 @@ use sampan_scheduler::volumes::is_reachable;
 use sampan_types::reboot::Run;
 use sampan_types::replicated::Phase;
 
-use super::cluster::{Cluster, name_of};
+use super::cluster::Cluster;
 
 /// The usual annotation by which a Pod declares its `emptyDir` data disposable.
 const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
@@ -104,7 +104,7 @@ impl Cluster {
                 .find(|target| self.can_take(pod, node, target));
             match target {
                 Some(target) => {
-                    snapshot.assume(Arc::new(replacement), name_of(target).into());
+                    snapshot.assume(Arc::new(replacement), nodes::name(target).into());
                     movable.insert(pod::uid(pod).to_owned());
                 }
                 None => snapshot.set_pod(Arc::new(PodInfo::new(pod))),
@@ -129,7 +129,7 @@ impl Cluster {
     }
 
     fn can_take(&self, pod: &Pod, from: &Node, to: &Node) -> bool {
-        name_of(to) != name_of(from)
+        nodes::name(to) != nodes::name(from)
             && nodes::is_ready(to)
             && site::relation(from, to) != Relation::Different
             && claims(pod).all(|claim| self.can_follow(&claim, from, to) == Some(true))
@@ -144,7 +144,7 @@ impl Cluster {
         let name = volume.metadata.name.as_ref()?;
         let mut replicated = self.replicated.iter();
         if let Some(pair) = replicated.find(|pair| pair.spec.persistent_volume == *name) {
-            return Some(!is_shared && pair.state()?.assignment.standby.node == name_of(to));
+            return Some(!is_shared && pair.state()?.assignment.standby.node == nodes::name(to));
         }
         let spec = volume.spec.as_ref()?;
         let mut modes = spec.access_modes.iter().flatten();

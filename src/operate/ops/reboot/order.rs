@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
-use sampan_client::nodes::annotation;
+use sampan_client::nodes::{self, annotation};
 use sampan_types::keys;
 use sampan_types::reboot::{Order, RebootPlan, Run, Step};
 use serde_json::{Value, json};
 
-use super::cluster::name_of;
 use crate::check::{Finding, Severity};
 
 /// The longest timeout. The order, and so the delay, ends with the step.
@@ -49,7 +48,7 @@ fn warning(plan: &RebootPlan, node: &str) -> Option<String> {
 
 /// The merge patch that brings a Node in line with the plan, unless it is already.
 pub(super) fn node_patch(plan: &RebootPlan, node: &Node) -> Option<Value> {
-    let name = name_of(node);
+    let name = nodes::name(node);
     let current = |key: &str| annotation(&node.metadata, key).map(str::to_owned);
     let run = plan.active_run().filter(|run| run.node() == Some(name));
 

@@ -1,11 +1,11 @@
 //! Takes a run from one step to the next. Pure.
 
 use k8s_openapi::api::core::v1::Pod;
-use sampan_client::nodes::is_ready;
+use sampan_client::nodes::{self, is_ready};
 use sampan_kubelet::pod;
 use sampan_types::reboot::{Failure, Order, RebootPlan, Reply, Run, Step};
 
-use super::cluster::{Cluster, boot_id, name_of};
+use super::cluster::Cluster;
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Verdict<'a> {
@@ -29,7 +29,7 @@ pub(super) fn judge<'a>(run: &Run, cluster: &'a Cluster) -> Verdict<'a> {
     let Some(node) = run.node().and_then(|name| cluster.node(name)) else {
         return Verdict::Fail("its Node was deleted".to_owned());
     };
-    let name = name_of(node);
+    let name = nodes::name(node);
     let wait = |text: &str| Verdict::Wait(text.to_owned());
     let unless = |obstacle: Option<String>| obstacle.map_or(Verdict::Proceed, Verdict::Wait);
     let unsettled = || {
@@ -49,7 +49,7 @@ pub(super) fn judge<'a>(run: &Run, cluster: &'a Cluster) -> Verdict<'a> {
     match (run.step, Order::of_run(run).reply(node)) {
         (Step::Settling, _) => unless(unsettled().or_else(|| cluster.volume_obstacle(name))),
         (Step::Checking, Some(Reply::NotNeeded)) => Verdict::Skip,
-        (Step::Checking, _) if run.boot_ids.get(name) != boot_id(node) => Verdict::Skip,
+        (Step::Checking, _) if run.boot_ids.get(name) != nodes::boot_id(node) => Verdict::Skip,
         (Step::Rebooting, Some(Reply::Recalled)) if run.cancelled => Verdict::Recalled,
         (Step::Rebooting, None) => Verdict::WaitForAcceptance,
         (Step::Rebooting, Some(Reply::GoingDown)) => wait("it has not returned"),

@@ -1,0 +1,63 @@
+//! Gives the backups to a repository what they need of this installation.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use futures_util::future::BoxFuture;
+use sampan_cluster::token::stored_password;
+use sampan_config::Settings;
+use sampan_ops::backup::{Capture, Sources, flush};
+use sampan_store::Store;
+use sampan_util::task;
+use sampan_volumes_backup::controller::Server;
+use sampan_volumes_backup::repository::cluster::ClusterBackup;
+
+pub fn for_upload(capture: Capture) -> ClusterBackup {
+    ClusterBackup {
+        server: capture.manifest.server.clone(),
+        revision: capture.manifest.revision,
+        problem: capture.problem(),
+        write: Box::new(move |path, password| capture.write(path, Some(password))),
+    }
+}
+
+/// Installs restic if it is missing and this node was set up by `sampan install`.
+pub fn install_restic(data_dir: &Path) -> anyhow::Result<()> {
+    if sampan_ops::uninstall::installed_data_dir().as_deref() == Some(data_dir) {
+        sampan_installer::ensure_restic(&mut |line| tracing::info!("{line}"))?;
+    }
+    Ok(())
+}
+
+pub(crate) struct ThisServer {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) store: Arc<dyn Store>,
+}
+
+impl Server for ThisServer {
+    fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    fn token(&self) -> anyhow::Result<String> {
+        stored_password(&self.settings.server_dir())
+            .context("cannot read the server's token")?
+            .context("the file server/token is missing")
+    }
+
+    fn capture(&self) -> BoxFuture<'_, anyhow::Result<ClusterBackup>> {
+        Box::pin(async {
+            if let Err(error) = flush(&*self.store).await {
+                tracing::warn!(%error, "the backup may lack the latest writes");
+            }
+            let settings = Arc::clone(&self.settings);
+            task::spawn_blocking(move || Capture::take(&Sources::of(&settings)).map(for_upload))
+                .await?
+        })
+    }
+
+    fn install_restic(&self) -> anyhow::Result<()> {
+        install_restic(&self.settings.data_dir)
+    }
+}

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{
-    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, crd, nodes, site,
+    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder, crd, nodes, site,
 };
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
@@ -21,14 +21,11 @@ use serde_json::{Value, json};
 
 use super::cluster::Cluster;
 use super::command::Request;
-use super::steps::{self, Verdict};
+use super::steps::{MOVING, POLL_INTERVAL, Timers};
 use super::{host, order};
 use crate::backup::schedule::local_zone;
 
-/// A run polls, since the servers' health has no watch, and informers would outlast it.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RESTORED: &str = "the cluster was restored";
-const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(30);
 const WINDOW_RETRY: Duration = Duration::from_mins(1);
 
 /// What other components of the server know.
@@ -51,19 +48,15 @@ pub trait Server: Send + Sync {
 struct Controller<S> {
     server: S,
     restore_marker: PathBuf,
-    /// Since when this leader has waited in the current step.
-    waiting_since: Option<Instant>,
-    /// Since when nothing has held up the step.
-    clear_since: Option<Instant>,
+    timers: Timers,
 }
 
 pub async fn run(client: Client, server: impl Server, server_dir: PathBuf, stop: Shutdown) {
-    let api = Reconciler::new(client, stop);
+    let api = Reconciler::patient(client, stop);
     let mut controller = Controller {
         server,
         restore_marker: server_dir.join(crate::data_dir::RESTORED_REBOOTS),
-        waiting_since: None,
-        clear_since: None,
+        timers: Timers::default(),
     };
     tokio::select! {
         () = api.run("reboot", &mut controller) => {}
@@ -82,8 +75,12 @@ impl<S: Server> Reconcile for Controller<S> {
             .get_bytes(&ObjectKey::new("", CRD_NAME))
             .is_some()
         {
-            api.follow::<RebootPlan>(|_| true).await;
-            Box::pin(self.reconcile_plan(api, is_restored)).await?;
+            let stored = api
+                .follow::<RebootPlan>(|_| true)
+                .await
+                .get(None, crd::SINGLETON)
+                .unwrap_or_default();
+            Box::pin(self.reconcile_plan(api, &stored, is_restored)).await?;
         }
         if is_restored && let Err(error) = disk::remove(&self.restore_marker) {
             tracing::warn!(%error, "reboots are cancelled until this file is removed");
@@ -93,9 +90,14 @@ impl<S: Server> Reconcile for Controller<S> {
 }
 
 impl<S: Server> Controller<S> {
-    async fn reconcile_plan(&mut self, api: &Reconciler, is_restored: bool) -> Result<(), Error> {
+    async fn reconcile_plan(
+        &mut self,
+        api: &Reconciler,
+        stored: &RebootPlan,
+        is_restored: bool,
+    ) -> Result<(), Error> {
         let client = &api.client;
-        let stored = crd::singleton::<RebootPlan>(client).await?;
+
         let nodes: Vec<Node> = client.list(None, &ListParams::default()).await?;
         let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));
 
@@ -112,36 +114,32 @@ impl<S: Server> Controller<S> {
             Some(run) if is_restored => run.abandon(RESTORED),
             // A machine on its way down still looks healthy to the next run.
             Some(run) if run.cancelled && run.step != Step::Rebooting => run.abandon("cancelled"),
-            Some(run) if Timestamp::now() > run.not_after && run.step < Step::Rebooting => {
+            Some(run) if api.clock.timestamp() > run.not_after && run.step < Step::Rebooting => {
                 run.abandon("the time is up")
             }
             Some(run) => {
                 api.again_after(POLL_INTERVAL);
                 let cluster = self.observe(client, &nodes).await?;
-                if let Err(cause) = self.advance(client, run, &cluster).await {
-                    tracing::warn!(node = run.node(), cause, "the reboot failed");
-                    plan.fail(&cause);
+                match self.timers.advance(run, &cluster, Instant::now()) {
+                    Ok(pods) if pods.is_empty() => {}
+                    Ok(pods) => run.obstacle = Some(evict(client, &pods).await),
+                    Err(cause) => {
+                        tracing::warn!(node = run.node(), cause, "the reboot failed");
+                        plan.fail(&cause);
+                    }
                 }
             }
         }
 
         let news = |plan: &RebootPlan| plan.run.as_ref()?.log.last().cloned();
-        if news(&plan) != news(&stored) || plan.active_run().is_none() {
-            self.waiting_since = None;
-            self.clear_since = None;
+        if news(&plan) != news(stored) || plan.active_run().is_none() {
+            self.timers = Timers::default();
         }
-        if plan != stored {
-            client.update(&plan).await?;
-            if news(&plan) != news(&stored) {
-                tracing::info!("reboot: {}", news(&plan).unwrap_or_default());
-            }
-        }
-        for node in &nodes {
-            if let Some(patch) = order::node_patch(&plan, node) {
-                client
-                    .patch::<Node>(None, nodes::name(node), &Patch::Merge(patch))
-                    .await?;
-            }
+        let recorder = Recorder::new(client.clone(), "reboot", "");
+        api.execute(order::writes(stored, &plan, &nodes), &recorder)
+            .await?;
+        if news(&plan) != news(stored) {
+            tracing::info!("reboot: {}", news(&plan).unwrap_or_default());
         }
         Ok(())
     }
@@ -169,57 +167,8 @@ impl<S: Server> Controller<S> {
         })
     }
 
-    /// The error is why the run has to stop.
-    async fn advance(
-        &mut self,
-        client: &Client,
-        run: &mut Run,
-        cluster: &Cluster,
-    ) -> Result<(), String> {
-        let waited = self
-            .waiting_since
-            .get_or_insert_with(Instant::now)
-            .elapsed();
-        let clear_since = self.clear_since.take().unwrap_or_else(Instant::now);
-        // Between a Pod's end and its replacement, a workload looks healthy for a moment.
-        let is_premature = run.step >= Step::Draining && clear_since.elapsed() < POLL_INTERVAL / 2;
-        let obstacle = match steps::judge(run, cluster) {
-            Verdict::Proceed | Verdict::Evict(_) if is_premature => {
-                self.clear_since = Some(clear_since);
-                return Ok(());
-            }
-            Verdict::Proceed => {
-                steps::proceed(run, cluster);
-                return Ok(());
-            }
-            Verdict::Skip => {
-                run.next_machine("needs no reboot");
-                return Ok(());
-            }
-            Verdict::Recalled => {
-                run.abandon("cancelled");
-                return Ok(());
-            }
-            Verdict::WaitForBackup => {
-                self.waiting_since = None;
-                run.obstacle = Some("a backup or a restore is running".to_owned());
-                return Ok(());
-            }
-            Verdict::WaitForAcceptance if waited < ACCEPTANCE_TIMEOUT => return Ok(()),
-            Verdict::WaitForAcceptance => return Err("it has not taken its order".to_owned()),
-            Verdict::Fail(cause) => return Err(cause),
-            Verdict::Evict(pods) => evict(client, &pods).await,
-            Verdict::Wait(obstacle) => obstacle,
-        };
-        if waited > run.timeout() {
-            return Err(format!("after {} s, {obstacle}", run.timeout_seconds));
-        }
-        run.obstacle = Some(obstacle);
-        Ok(())
-    }
-
     async fn open_window(&self, api: &Reconciler, plan: &mut RebootPlan, all: &[Arc<Node>]) {
-        let now = Timestamp::now();
+        let now = api.clock.timestamp();
         let Some(window) = &mut plan.window else {
             return;
         };
@@ -273,7 +222,7 @@ impl<S: Server> Controller<S> {
 
 /// Returns what the drain waits for next.
 async fn evict(client: &Client, pods: &[&Pod]) -> String {
-    let mut obstacle = "Pods are moving".to_owned();
+    let mut obstacle = MOVING.to_owned();
     for pod in pods {
         let namespace = pod::namespace(pod);
         let name = pod::name(pod);

@@ -1,9 +1,12 @@
 //! What a run writes on a Node. Pure.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use sampan_client::ObjectKey;
 use sampan_client::nodes::{self, annotation};
+use sampan_client::runtime::{Action, Plan, WriteMode};
 use sampan_types::keys;
 use sampan_types::reboot::{Order, RebootPlan, Run, Step};
 use serde_json::{Value, json};
@@ -71,4 +74,27 @@ pub(super) fn node_patch(plan: &RebootPlan, node: &Node) -> Option<Value> {
         "metadata": {"resourceVersion": node.metadata.resource_version, "annotations": Value::from_iter(wanted)},
         "spec": {"unschedulable": unschedulable.then_some(true)},
     }))
+}
+
+/// Stores the plan unless a command has changed it since, and only then gives its orders.
+pub(super) fn writes(stored: &RebootPlan, plan: &RebootPlan, nodes: &[Arc<Node>]) -> Plan {
+    let mut writes = Plan::default();
+    if let Some(mut change) = sampan_client::json::difference(&json!(stored), &json!(plan)) {
+        change["metadata"] = json!({"resourceVersion": stored.metadata.resource_version});
+        writes.push(Action::write::<RebootPlan>(
+            &ObjectKey::of(&stored.metadata),
+            WriteMode::Put,
+            change,
+        ));
+    }
+    for node in nodes {
+        if let Some(patch) = node_patch(plan, node) {
+            writes.push(Action::write::<Node>(
+                &ObjectKey::of(&node.metadata),
+                WriteMode::Merge,
+                patch,
+            ));
+        }
+    }
+    writes
 }

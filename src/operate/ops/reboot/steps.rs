@@ -1,11 +1,18 @@
 //! Takes a run from one step to the next. Pure.
 
+use std::time::{Duration, Instant};
+
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::{self, is_ready};
 use sampan_kubelet::pod;
 use sampan_types::reboot::{Failure, Order, RebootPlan, Reply, Run, Step};
 
 use super::cluster::Cluster;
+
+/// A run polls, since the servers' health has no watch, and informers would outlast it.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const MOVING: &str = "Pods are moving";
+const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Verdict<'a> {
@@ -92,5 +99,53 @@ pub(super) fn proceed(run: &mut Run, cluster: &Cluster) {
         Step::Draining => run.enter(Step::Rebooting, "rebooting"),
         Step::Rebooting => run.enter(Step::Settling, "back; health gate passed"),
         Step::Settling => run.next_machine("done"),
+    }
+}
+
+/// How long this leader has watched the current step.
+#[derive(Default)]
+pub(super) struct Timers {
+    waiting_since: Option<Instant>,
+    /// Since when nothing has held up the step.
+    clear_since: Option<Instant>,
+}
+
+impl Timers {
+    /// Moves the run on if its step is complete, and returns the Pods to evict. The error is why the run has to stop.
+    pub(super) fn advance<'a>(
+        &mut self,
+        run: &mut Run,
+        cluster: &'a Cluster,
+        now: Instant,
+    ) -> Result<Vec<&'a Pod>, String> {
+        let waited = now - *self.waiting_since.get_or_insert(now);
+        let clear_since = self.clear_since.take().unwrap_or(now);
+        // Between a Pod's end and its replacement, a workload looks healthy for a moment.
+        let is_premature = run.step >= Step::Draining && now - clear_since < POLL_INTERVAL / 2;
+        let is_late = waited > run.timeout();
+        let timed_out =
+            |obstacle: &str| Err(format!("after {} s, {obstacle}", run.timeout_seconds));
+        match judge(run, cluster) {
+            Verdict::Proceed | Verdict::Evict(_) if is_premature => {
+                self.clear_since = Some(clear_since)
+            }
+            Verdict::Proceed => proceed(run, cluster),
+            Verdict::Skip => run.next_machine("needs no reboot"),
+            Verdict::Recalled => run.abandon("cancelled"),
+            Verdict::WaitForBackup => {
+                self.waiting_since = None;
+                run.obstacle = Some("a backup or a restore is running".to_owned());
+            }
+            Verdict::WaitForAcceptance if waited < ACCEPTANCE_TIMEOUT => {}
+            Verdict::WaitForAcceptance => return Err("it has not taken its order".to_owned()),
+            Verdict::Fail(cause) => return Err(cause),
+            Verdict::Evict(_) if is_late => {
+                return timed_out(run.obstacle.as_deref().unwrap_or(MOVING));
+            }
+            Verdict::Evict(pods) => return Ok(pods),
+            Verdict::Wait(obstacle) if is_late => return timed_out(&obstacle),
+            Verdict::Wait(obstacle) => run.obstacle = Some(obstacle),
+        }
+        Ok(Vec::new())
     }
 }

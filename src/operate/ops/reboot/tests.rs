@@ -5,6 +5,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::tz::TimeZone;
+use sampan_client::testing::FakeServer;
+use sampan_client::{Patch, Reconciler, Recorder};
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
 use sampan_types::keys;
@@ -293,4 +295,67 @@ fn etcd_keeps_its_quorum() {
     }
     cluster.etcd_failure = Some("timed out".to_owned());
     assert!(obstacle(&cluster).contains("unknown"));
+}
+
+#[test]
+fn a_workload_that_looks_healthy_for_a_moment_does_not_end_the_drain() {
+    let healthy = cluster(Vec::new());
+    let replacing = cluster(vec![Pod {
+        status: None,
+        ..pod("web-3", "ReplicaSet", json!({}))
+    }]);
+    let mut run = plan().run.unwrap();
+    let mut timers = super::steps::Timers::default();
+    let began = std::time::Instant::now();
+    for (seconds, cluster, step) in [
+        (0, &healthy, Step::Draining),
+        (2, &replacing, Step::Draining),
+        (4, &healthy, Step::Draining),
+        (6, &healthy, Step::Rebooting),
+    ] {
+        timers
+            .advance(
+                &mut run,
+                cluster,
+                began + std::time::Duration::from_secs(seconds),
+            )
+            .unwrap();
+        assert_eq!(run.step, step, "{seconds}");
+    }
+}
+
+#[tokio::test]
+async fn a_cancellation_that_the_leader_has_not_seen_stops_the_order() {
+    for is_cancelled in [true, false] {
+        let server = FakeServer::new();
+        let api = Reconciler::patient(server.client(), sampan_util::Shutdown::new());
+        let nodes = [Arc::new(
+            api.client
+                .create(&*node("a", &json!({}), false))
+                .await
+                .unwrap(),
+        )];
+        let stored = api.client.create(&plan()).await.unwrap();
+        api.follow::<RebootPlan>(|_| true).await;
+        if is_cancelled {
+            let cancel = Patch::Merge(json!({"run": {"cancelled": true}}));
+            server
+                .client()
+                .patch::<RebootPlan>(None, "cluster", &cancel)
+                .await
+                .unwrap();
+        }
+
+        let mut next = stored.clone();
+        next.run.as_mut().unwrap().step = Step::Rebooting;
+        let recorder = Recorder::new(server.client(), "reboot", "");
+        let written = api
+            .execute(order::writes(&stored, &next, &nodes), &recorder)
+            .await;
+        assert_eq!(written.is_err(), is_cancelled);
+        assert_eq!(
+            order::eviction_delay(&server.all()[0]).is_none(),
+            is_cancelled
+        );
+    }
 }

@@ -20,6 +20,7 @@ pub mod node_transport;
 pub mod node_trust;
 pub mod nodes;
 pub mod objects;
+pub mod pod;
 pub mod queue;
 pub mod reconciler;
 pub mod recorder;

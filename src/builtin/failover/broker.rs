@@ -10,6 +10,7 @@ use axum::{Extension, Router};
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use sampan_api::{Reason, Status, UserInfo};
+use sampan_client::pod::node_of;
 use sampan_client::site::{self, Relation};
 use sampan_client::{Client, Error, ListParams, nodes};
 use sampan_cri::import::reference::canonical;
@@ -155,7 +156,7 @@ impl ImageBroker {
     /// The nodes whose blobs this server can relay. No agent uploads through its uplink.
     async fn offers(&self, caller: &str, query: &Admitted) -> Result<Vec<Offer>, Error> {
         let all: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
-        let by_name = |name: &str| all.iter().find(|node| kubelets::name(node) == name);
+        let by_name = |name: &str| all.iter().find(|node| nodes::name(node) == name);
         let caller = by_name(caller).ok_or_else(forbidden)?;
         let own = self.kubelets.relay.own_node().and_then(by_name);
 
@@ -163,9 +164,9 @@ impl ImageBroker {
             query
                 .import
                 .as_ref()
-                .is_some_and(|content| content.node == kubelets::name(node))
+                .is_some_and(|content| content.node == nodes::name(node))
         };
-        let is_server = |node: &Node| (self.kubelets.is_server)(kubelets::name(node));
+        let is_server = |node: &Node| (self.kubelets.is_server)(nodes::name(node));
         let is_source = |node: &&Node| {
             let may_upload = is_server(node) || !crosses_uplink(node, own, caller);
             nodes::is_ready(node) && (is_importer(node) || (is_peer(node, caller) && may_upload))
@@ -183,7 +184,7 @@ impl ImageBroker {
         let calls = Vec::from_iter(
             peers
                 .iter()
-                .map(|node| self.offer(kubelets::name(node), query, OFFER_TIMEOUT)),
+                .map(|node| self.offer(nodes::name(node), query, OFFER_TIMEOUT)),
         );
         let mut offers = Vec::new();
         for (offer, peer) in join_all(calls).await.into_iter().zip(peers) {
@@ -213,16 +214,13 @@ impl ImageBroker {
         });
         // Every node of a large site asks the same first peers, and so finds the same download.
         near.sort_by_cached_key(|node| {
-            (
-                !reports(node, &query.image),
-                kubelets::name(node).to_owned(),
-            )
+            (!reports(node, &query.image), nodes::name(node).to_owned())
         });
         near.truncate(MAX_PEERS);
 
         let calls = Vec::from_iter(
             near.iter()
-                .map(|node| self.site_peer(kubelets::name(node), query)),
+                .map(|node| self.site_peer(nodes::name(node), query)),
         );
         let mut peers = Vec::from_iter(join_all(calls).await.into_iter().flatten());
         if peers.is_empty() {
@@ -310,7 +308,7 @@ impl ImageBroker {
 }
 
 fn is_peer(node: &Node, caller: &Node) -> bool {
-    kubelets::name(node) != kubelets::name(caller)
+    nodes::name(node) != nodes::name(caller)
         && kubelets::architecture(node) == kubelets::architecture(caller)
 }
 
@@ -341,7 +339,7 @@ fn may_fetch(node: &str, pod: &Pod, record: &WorkloadImage, image: &str) -> bool
         .chain(ephemeral);
     !node.is_empty()
         && !pod::is_mirror(pod)
-        && (workload::node_of(pod) == node || record.standby_nodes.contains(node))
+        && (node_of(pod) == node || record.standby_nodes.contains(node))
         && names.any(|name| name == image || is_digest_of(image, &name))
 }
 

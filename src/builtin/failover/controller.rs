@@ -8,12 +8,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use sampan_client::objects::controller_of;
+use sampan_client::pod::{self, node_of};
 use sampan_client::{Client, Error, Informers, ListParams, Lister, Recorder, crd, nodes};
 use sampan_kubelet::images::protocol::{INVENTORY_PATH, ImageVersion, is_digest_of};
-use sampan_kubelet::pod;
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
-use sampan_scheduler::{Configuration, PlacementHints};
+use sampan_scheduler::{Configuration, PlacementHints, replacement};
 use sampan_types::keys;
 use sampan_types::replicated::{Phase, ReplicatedVolume};
 use sampan_util::Shutdown;
@@ -74,7 +75,7 @@ impl Cluster {
     ) -> Result<Vec<MovablePod>, Error> {
         let mut found = Vec::new();
         for pod in self.pods.list(None) {
-            if let Some(taint) = taints.get(workload::node_of(&pod))
+            if let Some(taint) = taints.get(node_of(&pod))
                 && plan::is_stateless_replica(&pod)
                 && self.owners_allow(&pod, taint).await?
             {
@@ -98,7 +99,7 @@ impl Cluster {
             };
             for pod in self.pods.list(Some(namespace)) {
                 if pod::phase(&pod) == "Running"
-                    && plan::claims_of_replica(&pod).any(|name| name == claim)
+                    && replacement::claims_of_replica(&pod).any(|name| name == claim)
                 {
                     found.push((
                         self.requirements(pod).await?,
@@ -112,11 +113,11 @@ impl Cluster {
 
     async fn owners_allow(&self, pod: &Pod, taint: &str) -> Result<bool, Error> {
         let namespace = pod.metadata.namespace.as_deref();
-        let name = workload::controller_of(&pod.metadata).map_or("", |owner| &owner.name);
+        let name = controller_of(&pod.metadata).map_or("", |owner| &owner.name);
         let Some(set) = self.client.get_opt::<ReplicaSet>(namespace, name).await? else {
             return Ok(false);
         };
-        let deployment = match workload::controller_of(&set.metadata) {
+        let deployment = match controller_of(&set.metadata) {
             Some(owner) if owner.kind == "Deployment" => {
                 self.client
                     .get_opt::<Deployment>(namespace, &owner.name)
@@ -159,22 +160,12 @@ impl Cluster {
 
     /// Stateless Pods need no volumes or devices in it.
     pub(crate) async fn snapshot(&self) -> Result<Snapshot, Error> {
-        let mut snapshot = Snapshot::default();
-        for Namespace { metadata, .. } in self.client.list(None, &ListParams::default()).await? {
-            snapshot.set_namespace(
-                &metadata.name.unwrap_or_default(),
-                metadata.labels.unwrap_or_default(),
-            );
-        }
-        for node in self.nodes.list(None) {
-            snapshot.set_node(&node);
-        }
-        for pod in self.pods.list(None) {
-            if !pod::is_terminal_phase(pod::phase(&pod)) {
-                snapshot.set_pod(Arc::new(PodInfo::new(&pod)));
-            }
-        }
-        Ok(snapshot)
+        let namespaces = self.client.list(None, &ListParams::default()).await?;
+        Ok(replacement::snapshot(
+            &namespaces,
+            &self.nodes.list(None),
+            self.pods.list(None).iter().map(Arc::as_ref),
+        ))
     }
 
     /// Those of the ready nodes, by name.
@@ -189,7 +180,7 @@ impl Cluster {
     }
 
     pub(crate) async fn inventory(&self, node: Arc<Node>) -> (String, NodeImages) {
-        let name = kubelets::name(&node);
+        let name = nodes::name(&node);
         let listed = match runs_sampan(&node) {
             true => self
                 .settings

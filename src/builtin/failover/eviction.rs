@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_client::objects::controller_of;
+use sampan_client::pod::{self, node_of};
 use sampan_client::site::{self, Relation};
 use sampan_client::{Change, DeleteOptions, Error, Patch, nodes};
-use sampan_kubelet::pod;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
@@ -40,14 +41,14 @@ impl Returns {
         {
             self.0.send_modify(|returns| {
                 returns.retain(|_, at| at.elapsed() < SITE_RETURN_TIME);
-                returns.insert(kubelets::name(new).to_owned(), Instant::now());
+                returns.insert(nodes::name(new).to_owned(), Instant::now());
             });
         }
     }
 
     /// Whether the failed node may lack nothing but the uplink that it shares with its successor.
     fn may_share_outage(&self, failed: &str, successor: &str, all: &[Arc<Node>]) -> bool {
-        let find = |name: &str| all.iter().find(|node| kubelets::name(node) == name);
+        let find = |name: &str| all.iter().find(|node| nodes::name(node) == name);
         let (Some(failed_node), Some(successor_node)) = (find(failed), find(successor)) else {
             return false;
         };
@@ -118,7 +119,7 @@ fn failed_nodes(cluster: &Cluster) -> BTreeMap<String, &'static str> {
         .iter()
         .filter_map(|node| {
             Some((
-                kubelets::name(node).to_owned(),
+                nodes::name(node).to_owned(),
                 taint_of(node, &cluster.settings.taints)?,
             ))
         })
@@ -141,14 +142,14 @@ async fn replace_pods(
     for movable in pods {
         let pod = &*movable.pod;
         // The node may have returned meanwhile.
-        if !failed_nodes(cluster).contains_key(workload::node_of(pod)) {
+        if !failed_nodes(cluster).contains_key(node_of(pod)) {
             continue;
         }
         let obstacle =
             match plan::place(&movable, &mut snapshot, &ready, &cluster.settings.scheduler) {
                 Placement::On(node) => {
                     let all = cluster.nodes.list(None);
-                    if returns.may_share_outage(workload::node_of(pod), &node, &all) {
+                    if returns.may_share_outage(node_of(pod), &node, &all) {
                         continue;
                     }
                     result = result.and(evict(cluster, pod, &node).await);
@@ -158,7 +159,7 @@ async fn replace_pods(
                 Placement::Nowhere => "no other node is known to fit it",
             };
         // The Pod of a remote node outlasts its toleration if it has nowhere to go.
-        let node = cluster.nodes.get(None, workload::node_of(pod));
+        let node = cluster.nodes.get(None, node_of(pod));
         let is_remote = node.is_some_and(|node| site::is_remote(&node));
         if !is_remote && warned.insert(pod::uid(pod).to_owned()) {
             cluster.recorder.warning(
@@ -191,7 +192,7 @@ async fn evict(cluster: &Cluster, pod: &Pod, successor: &str) -> Result<(), Erro
         .patch_status::<Pod>(namespace, name, &patch)
         .await?;
 
-    if let Some(owner) = workload::controller_of(&pod.metadata) {
+    if let Some(owner) = controller_of(&pod.metadata) {
         cluster.settings.hints.add(&owner.uid, successor);
     }
     cluster

@@ -9,6 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use sampan_api::link;
 use sampan_client::crd::modify;
+use sampan_client::pod::node_of;
 use sampan_client::{Change, Error, Lister, ObjectKey, Queue, runtime, site};
 use sampan_scheduler::home::{HomeWorkload, WorkloadId};
 use sampan_util::Backoff;
@@ -36,7 +37,7 @@ async fn record_all(cluster: &Cluster) {
     let bound = queue.clone();
     cluster.pods.on_change(move |change| {
         if let Change::Applied { old, new } = change
-            && workload::node_of(new) != old.as_deref().map_or("", workload::node_of)
+            && node_of(new) != old.as_deref().map_or("", node_of)
             && WorkloadId::of_pod(&new.metadata).is_some()
         {
             bound.add(ObjectKey::of(&new.metadata));
@@ -55,12 +56,12 @@ async fn record(cluster: &Cluster, pod: Option<Arc<Pod>>) -> Result<(), Error> {
         let node = cluster.nodes.get(None, name);
         node.is_some_and(|node| !site::is_remote(&node))
     };
-    if let Some(pod) = pod.filter(|pod| is_home(workload::node_of(pod)))
+    if let Some(pod) = pod.filter(|pod| is_home(node_of(pod)))
         && let Some(metadata) = workload::record_metadata(&cluster.client, &pod).await?
     {
         let set_node = |record: &mut HomeWorkload| {
             if !is_home(&record.node) {
-                workload::node_of(&pod).clone_into(&mut record.node);
+                node_of(&pod).clone_into(&mut record.node);
             }
         };
         modify(&cluster.client, metadata, set_node).await?;

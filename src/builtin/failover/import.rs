@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::crd::modify_with_definer;
-use sampan_client::{Client, DeleteOptions, HttpsTransport, ListParams, optional};
+use sampan_client::{Client, DeleteOptions, HttpsTransport, ListParams, nodes, optional};
 use sampan_cri::import::archive::Archive;
 use sampan_cri::import::oci::Descriptor;
 use sampan_cri::import::reference::{canonical, repository};
@@ -79,7 +79,7 @@ impl ImportStore {
     pub async fn import(&self, path: &Path) -> anyhow::Result<Vec<(String, String)>> {
         let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
         ensure!(
-            nodes.iter().any(|node| kubelets::name(node) == self.node),
+            nodes.iter().any(|node| nodes::name(node) == self.node),
             "this server's node {} is not registered",
             self.node
         );
@@ -308,10 +308,7 @@ pub async fn list(client: &Client, transport: &HttpsTransport) -> anyhow::Result
 
     let nodes: Vec<Node> = client.list(None, &ListParams::default()).await?;
     let inventory = async |node: &Node| -> Option<Vec<CachedImage>> {
-        let path = format!(
-            "/api/v1/nodes/{}/proxy{INVENTORY_PATH}",
-            kubelets::name(node)
-        );
+        let path = format!("/api/v1/nodes/{}/proxy{INVENTORY_PATH}", nodes::name(node));
         serde_json::from_slice(
             &tokio::time::timeout(LIST_TIMEOUT, transport.get_path(&path))
                 .await
@@ -325,7 +322,7 @@ pub async fn list(client: &Client, transport: &HttpsTransport) -> anyhow::Result
         .zip(join_all(nodes.iter().map(inventory)).await)
     {
         if images.is_none() {
-            listing.silent_nodes.push(kubelets::name(node).to_owned());
+            listing.silent_nodes.push(nodes::name(node).to_owned());
         }
         for CachedImage {
             mut names, size, ..
@@ -338,7 +335,7 @@ pub async fn list(client: &Client, transport: &HttpsTransport) -> anyhow::Result
                 let locations = listing.images.entry((name, id.clone())).or_default();
                 (locations.size, locations.architecture) =
                     (size, kubelets::architecture(node).to_owned());
-                locations.nodes.push(kubelets::name(node).to_owned());
+                locations.nodes.push(nodes::name(node).to_owned());
             }
         }
     }

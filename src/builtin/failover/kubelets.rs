@@ -84,10 +84,6 @@ fn skip(body: Body, mut bytes: u64) -> Body {
     }))
 }
 
-pub(crate) fn name(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
-}
-
 pub(crate) fn architecture(node: &Node) -> &str {
     node.status
         .as_ref()

@@ -5,16 +5,19 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Container, Pod, Toleration, Volume};
+use sampan_client::objects::controller_of;
+use sampan_client::pod::node_of;
 use sampan_kubelet::images::protocol::{CachedImage, ImageVersion};
 use sampan_kubelet::pod;
 use sampan_scheduler::Configuration;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::profile::Profile;
+use sampan_scheduler::replacement::{is_read_only, replacement_of};
 use sampan_scheduler::snapshot::Snapshot;
 
 use crate::resources::ImportedImage;
-use crate::workload::{controller_of, images, node_of};
+use crate::workload::images;
 
 /// What admission gives a Pod, and what it gave a stateless one up to version 0.2.
 const DEFAULT_TOLERATION_SECONDS: [i64; 2] = [300, 20];
@@ -47,26 +50,6 @@ fn is_time_zone(pod: &Pod, volume: &Volume) -> bool {
         .as_ref()
         .is_some_and(|source| TIME_ZONE_FILES.contains(&source.path.as_str()))
         && is_read_only(pod, volume)
-}
-
-fn is_read_only(pod: &Pod, volume: &Volume) -> bool {
-    let only_reads = |container: &Container| {
-        let mut mounts = container.volume_mounts.iter().flatten();
-        mounts.all(|mount| mount.name != volume.name || mount.read_only == Some(true))
-    };
-    pod::containers(pod).all(|(_, container)| only_reads(&container))
-}
-
-/// Whether the Pod may have written to a `hostPath`, which would not follow it to another node.
-pub(crate) fn writes_to_host(pod: &Pod) -> bool {
-    let mut volumes = pod::spec(pod).volumes.iter().flatten();
-    volumes.any(|volume| volume.host_path.is_some() && !is_read_only(pod, volume))
-}
-
-/// The claims of a Pod that a controller would replace.
-pub(crate) fn claims_of_replica(pod: &Pod) -> impl Iterator<Item = String> {
-    let volumes = pod::spec(pod).volumes.iter().flatten();
-    volumes.filter_map(|volume| controller_of(&pod.metadata).and(pod::claim_name(pod, volume)))
 }
 
 /// Whether the Pod's owners leave it to the cluster where the Pod runs, and how long it bears the taint.
@@ -162,26 +145,6 @@ pub(crate) enum Placement {
     /// These nodes pass the scheduler's filters, but lack an image.
     NeedsImages(Vec<String>),
     Nowhere,
-}
-
-/// The Pod that would replace this one, and its profile. `None` if an extender or another scheduler has a say.
-pub(crate) fn replacement_of<'a>(
-    pod: &Pod,
-    scheduler: &'a Configuration,
-) -> Option<(PodInfo, &'a Profile)> {
-    let mut copy = Pod {
-        status: None,
-        ..pod.clone()
-    };
-    copy.metadata.uid = Some(format!("{}-replacement", pod::uid(&copy)));
-    copy.spec.get_or_insert_default().node_name = None;
-    let mut replacement = PodInfo::new(&copy);
-
-    let mut profiles = scheduler.profiles.iter();
-    let profile = profiles.find(|profile| profile.name == replacement.scheduler_name)?;
-    profile.adapt(&mut replacement);
-    let is_known = scheduler.extenders.is_empty();
-    is_known.then_some((replacement, profile))
 }
 
 /// Finds a node for the Pod's replacement among `ready`, and counts it there, so that the next Pod needs capacity of its own.

@@ -8,6 +8,7 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController};
+use sampan_client::objects::controller_of;
 use sampan_client::{Client, Error, ListParams, Resource, nodes, optional};
 use sampan_cri::import::reference::{canonical, repository};
 use sampan_kubelet::images::protocol::RetainedImages;
@@ -85,7 +86,7 @@ async fn revisions<K: Resource>(
             .to_json()
             .map_err(|error| Error::Malformed(error.to_string()))?;
         let metadata = object.metadata();
-        let owner = workload::controller_of(metadata).map(|owner| &owner.uid);
+        let owner = controller_of(metadata).map(|owner| &owner.uid);
         let annotated =
             nodes::annotation(metadata, DEPLOYMENT_REVISION).and_then(|text| text.parse().ok());
         Ok(Revision {

@@ -8,10 +8,10 @@ use anyhow::Context as _;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{ContainerImage, Node, Pod};
 use sampan_client::crd::modify;
+use sampan_client::pod::{self, node_of};
 use sampan_client::site::{self, Relation};
 use sampan_client::{Change, Error, nodes};
 use sampan_kubelet::images::protocol::{ImageVersion, STANDBY_PATH, StandbyRequest};
-use sampan_kubelet::pod;
 use sampan_scheduler::node_info::NodeInfo;
 use sampan_util::Backoff;
 use serde_json::json;
@@ -54,7 +54,7 @@ impl RemoteInventories {
         let mut calls = Vec::new();
         let mut before = std::mem::take(&mut self.0);
         for node in &ready {
-            let name = kubelets::name(node);
+            let name = nodes::name(node);
             match before.remove(name) {
                 Some((images, cached)) if images == listed(node) => {
                     _ = all.insert(name.to_owned(), cached)
@@ -65,7 +65,7 @@ impl RemoteInventories {
         all.extend(join_all(calls).await);
 
         for node in ready.iter().filter(|node| site::is_remote(node)) {
-            let name = kubelets::name(node);
+            let name = nodes::name(node);
             if let Some(images) = all.get(name).filter(|images| !images.is_from_status) {
                 self.0
                     .insert(name.to_owned(), (listed(node), images.clone()));
@@ -165,7 +165,7 @@ fn live_nodes(cluster: &Cluster) -> Vec<String> {
         .list(None)
         .iter()
         .filter(|node| nodes::is_ready(node) && runs_sampan(node))
-        .map(|node| kubelets::name(node).to_owned())
+        .map(|node| nodes::name(node).to_owned())
         .collect()
 }
 
@@ -199,14 +199,11 @@ async fn round(
     let mut gaps = Vec::from_iter(standing_by.map(|(movable, node)| (movable, vec![node.clone()])));
     for node in live.keys() {
         let mut snapshot = snapshot.clone();
-        for movable in pods
-            .iter()
-            .filter(|movable| workload::node_of(&movable.pod) == node)
-        {
+        for movable in pods.iter().filter(|movable| node_of(&movable.pod) == node) {
             if let Placement::NeedsImages(mut nodes) =
                 plan::place(movable, &mut snapshot, &ready, &cluster.settings.scheduler)
             {
-                let running_on = workload::node_of(&movable.pod);
+                let running_on = node_of(&movable.pod);
                 nodes.retain(|node| {
                     live.contains_key(node) && cost(node, running_on) != CopyCost::Excluded
                 });

@@ -6,6 +6,7 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use sampan_client::objects::controller_of;
 use sampan_client::{Client, Error};
 use sampan_cri::import::reference::canonical;
 use sampan_kubelet::pod;
@@ -70,18 +71,6 @@ pub(crate) fn run_key(pod: &Pod, image: &str) -> String {
         Some(owner) if owner.kind == "StatefulSet" => format!("{} {image}", pod::name(pod)),
         _ => image.to_owned(),
     }
-}
-
-pub(crate) fn node_of(pod: &Pod) -> &str {
-    pod::spec(pod).node_name.as_deref().unwrap_or_default()
-}
-
-pub(crate) fn controller_of(metadata: &ObjectMeta) -> Option<&OwnerReference> {
-    metadata
-        .owner_references
-        .iter()
-        .flatten()
-        .find(|owner| owner.controller == Some(true))
 }
 
 /// The metadata of the Pod's [`WorkloadImage`]. That belongs to a Deployment or CronJob if there is one, so it outlasts rollouts.

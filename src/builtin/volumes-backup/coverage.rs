@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use sampan_client::ObjectKey;
-use sampan_kubelet::pod;
+use sampan_client::{ObjectKey, pod};
 use sampan_volumes::static_volume::NotCovered;
 
 use super::claim_name;

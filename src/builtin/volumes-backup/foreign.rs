@@ -10,13 +10,12 @@ use k8s_openapi::api::core::v1::{
     Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::ObjectKey;
-use sampan_client::nodes::{annotation, is_ready};
+use sampan_client::nodes::{self, annotation, is_ready};
+use sampan_client::{ObjectKey, pod};
 use sampan_kubelet::dirs::PodDirs;
-use sampan_kubelet::pod;
 use sampan_kubelet::runtime::pause;
 use sampan_scheduler::selector::NodeTerm;
-use sampan_types::keys::{self, VOLUME_NODE};
+use sampan_types::keys::VOLUME_NODE;
 use serde_json::json;
 
 use crate::local_storage::{PROVISIONED_BY, is_ours};
@@ -91,8 +90,8 @@ pub(crate) fn source_nodes(
     // The same path holds other data on another node, so a node that is down has no substitute.
     if is_on_disk {
         match annotation(&object.metadata, VOLUME_NODE) {
-            Some(named) => nodes.retain(|node| name_of(node) == named),
-            None => nodes.retain(|node| in_use.is_empty() || in_use.contains(name_of(node))),
+            Some(named) => nodes.retain(|node| nodes::name(node) == named),
+            None => nodes.retain(|node| in_use.is_empty() || in_use.contains(nodes::name(node))),
         }
         if nodes.len() > 1 {
             return Err(Unconvertible::AmbiguousNode);
@@ -103,16 +102,15 @@ pub(crate) fn source_nodes(
     nodes.sort_by_key(|node| {
         let spec = node.spec.clone().unwrap_or_default();
         let is_tainted = spec.taints.is_some_and(|taints| !taints.is_empty());
-        (!in_use.contains(name_of(node)), is_tainted)
+        (!in_use.contains(nodes::name(node)), is_tainted)
     });
     if nodes.is_empty() {
         return Err(Unconvertible::NoNode);
     }
-    Ok(nodes.iter().map(|node| name_of(node).to_owned()).collect())
-}
-
-fn name_of(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
+    Ok(nodes
+        .iter()
+        .map(|node| nodes::name(node).to_owned())
+        .collect())
 }
 
 fn is_in_reach(spec: &PersistentVolumeSpec, node: &Node) -> bool {
@@ -122,7 +120,7 @@ fn is_in_reach(spec: &PersistentVolumeSpec, node: &Node) -> bool {
     };
     let labels = node.metadata.labels.clone().unwrap_or_default();
     let mut terms = required.node_selector_terms.iter();
-    terms.any(|term| NodeTerm::new(term).matches(name_of(node), &labels))
+    terms.any(|term| NodeTerm::new(term).matches(nodes::name(node), &labels))
 }
 
 /// The name of the reader's Pod, claim and PersistentVolume.

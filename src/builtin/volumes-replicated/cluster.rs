@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
-use sampan_client::ObjectKey;
 use sampan_client::nodes::{annotation, is_ready};
-use sampan_kubelet::pod;
+use sampan_client::{ObjectKey, pod};
 use sampan_replication::protocol::arbiter::Presence;
 use sampan_types::replicated::{Phase, ReplicatedVolume};
 use sampan_volumes::local_storage::volume_name;

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::annotation;
-use sampan_kubelet::pod;
+use sampan_client::pod;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Move, Presence, has_quorum_without};
 use sampan_types::keys;

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use sampan_client::nodes::annotation;
-use sampan_client::{Client, DeleteOptions, Error, ObjectKey, Patch, Recorder, optional};
-use sampan_kubelet::pod;
+use sampan_client::{Client, DeleteOptions, Error, ObjectKey, Patch, Recorder, optional, pod};
 use sampan_replication::protocol::State;
 use sampan_types::keys;
 use sampan_types::replicated::{NODE_LABEL_PREFIX, Phase, ReplicatedVolume};

@@ -11,11 +11,9 @@ pub mod static_volume;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::ObjectKey;
 use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::claims_of;
-use sampan_kubelet::pod;
-use sampan_types::keys;
+use sampan_client::{ObjectKey, pod};
 
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
 /// Beside the directories of volumes.
@@ -50,9 +48,5 @@ pub fn claims_in_use(pod: &Pod) -> Vec<ObjectKey> {
 }
 
 pub fn has_controller(pod: &Pod) -> bool {
-    pod.metadata
-        .owner_references
-        .iter()
-        .flatten()
-        .any(|owner| owner.controller == Some(true))
+    sampan_client::objects::controller_of(&pod.metadata).is_some()
 }

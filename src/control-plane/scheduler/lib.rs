@@ -23,6 +23,7 @@ mod prebind;
 pub mod preemption;
 pub mod profile;
 pub mod queue;
+pub mod replacement;
 pub mod resources;
 pub mod scheduler;
 pub mod selector;

@@ -9,20 +9,20 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sampan_client::objects::controller_of;
+use sampan_client::pod::{self, node_of};
 use sampan_client::{Change, Client, Error, Patch, nodes, site, unless_gone};
-use sampan_kubelet::pod;
-use sampan_scheduler::Configuration;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::home::MISPLACED_CONDITION;
 use sampan_scheduler::node_info::NodeInfo;
 use sampan_scheduler::plugins::HomeRule;
 use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
+use sampan_scheduler::{Configuration, replacement};
 use serde_json::json;
 use tokio::sync::Notify;
 
 use crate::controller::Cluster;
-use crate::{plan, workload};
 
 /// Bounds the cost of constant changes, and is the pause after an error.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub(super) async fn run(cluster: &Cluster) {
     let changed = Arc::new(Notify::new());
     let of_pods = Arc::clone(&changed);
     cluster.pods.on_change(move |change| {
-        let seat = |pod: &Pod| (workload::node_of(pod).to_owned(), is_live(pod));
+        let seat = |pod: &Pod| (node_of(pod).to_owned(), is_live(pod));
         if differs(change, |old, new| seat(old) != seat(new)) {
             of_pods.notify_one();
         }
@@ -80,8 +80,8 @@ fn is_marked(pod: &Pod) -> bool {
 async fn round(cluster: &Cluster) -> Result<(), Error> {
     // A node that is down cannot be probed, so its Pods keep what they have. The Pod of a Job ends by itself.
     let is_candidate = |pod: &Arc<Pod>| {
-        let owner = workload::controller_of(&pod.metadata);
-        let node = cluster.nodes.get(None, workload::node_of(pod));
+        let owner = controller_of(&pod.metadata);
+        let node = cluster.nodes.get(None, node_of(pod));
         is_live(pod)
             && owner.is_some_and(|owner| ["ReplicaSet", "StatefulSet"].contains(&&*owner.kind))
             && node.is_some_and(|node| {
@@ -123,15 +123,15 @@ fn way_home(
     snapshot: &Snapshot,
     scheduler: &Configuration,
 ) -> Option<(PodInfo, Arc<str>)> {
-    if plan::writes_to_host(pod) {
+    if replacement::writes_to_host(pod) {
         return None;
     }
-    let (replacement, profile) = plan::replacement_of(pod, scheduler)?;
+    let (replacement, profile) = replacement::replacement_of(pod, scheduler)?;
     let request = Request {
         profile,
         ..Request::new(&replacement, snapshot)
     };
-    if !HomeRule::new(request.cycle())?.excludes(snapshot.node(workload::node_of(pod))?) {
+    if !HomeRule::new(request.cycle())?.excludes(snapshot.node(node_of(pod))?) {
         return None;
     }
 
@@ -143,7 +143,7 @@ fn way_home(
 
 /// Leaves out a `hostPath` volume, whose data would not follow the Pod. The replacement then fits nowhere.
 async fn add_volumes(client: &Client, pod: &Pod, snapshot: &mut Snapshot) -> Result<(), Error> {
-    for name in Vec::from_iter(plan::claims_of_replica(pod)) {
+    for name in Vec::from_iter(replacement::claims_of_replica(pod)) {
         let claim: Option<PersistentVolumeClaim> =
             client.get_opt(Some(pod::namespace(pod)), &name).await?;
         let Some(claim) = claim else {
@@ -163,7 +163,7 @@ async fn add_volumes(client: &Client, pod: &Pod, snapshot: &mut Snapshot) -> Res
 
 /// Whether the Pod's controller would create another Pod, without a `nodeName`.
 async fn is_left_to_scheduler(client: &Client, pod: &Pod) -> Result<bool, Error> {
-    let Some(owner) = workload::controller_of(&pod.metadata) else {
+    let Some(owner) = controller_of(&pod.metadata) else {
         return Ok(false);
     };
     let namespace = Some(pod::namespace(pod));
@@ -185,7 +185,7 @@ async fn mark(cluster: &Cluster, pod: &Pod, is_misplaced: bool) -> Result<(), Er
     let name = pod::name(pod);
     let message = format!(
         "Home cannot reach the remote node {}, and the Pod does not ask for it. To bring it home, run: kubectl delete pod/{name} -n {namespace}",
-        workload::node_of(pod)
+        node_of(pod)
     );
     let condition = json!({
         "type": MISPLACED_CONDITION,

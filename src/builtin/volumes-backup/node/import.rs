@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Pod;
+use sampan_client::pod;
 use sampan_kubelet::dirs::Dirs;
-use sampan_kubelet::pod;
 use sampan_kubelet::volumes::mount::is_mount_point;
 
 use super::TaskRun;

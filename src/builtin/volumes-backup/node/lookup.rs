@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Pod;
-use sampan_client::{ListParams, ObjectKey};
-use sampan_kubelet::pod;
+use sampan_client::{ListParams, ObjectKey, pod};
 
 use super::TaskRun;
 use crate::fetch::Directory;

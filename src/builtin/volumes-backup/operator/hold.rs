@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::pod::{self, node_of};
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, Waiter, optional};
-use sampan_kubelet::pod;
 use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -508,10 +508,6 @@ impl Operator {
                 .note("the Pods stay stopped: run the command again to finish it"),
         }
     }
-}
-
-fn node_of(pod: &Pod) -> &str {
-    pod::spec(pod).node_name.as_deref().unwrap_or_default()
 }
 
 /// Whether the Pod was scheduled while its volumes were still elsewhere, and a controller would replace it.

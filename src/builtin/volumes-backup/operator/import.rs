@@ -6,8 +6,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use sampan_client::nodes::is_ready;
-use sampan_client::{DeleteOptions, ListParams, ObjectKey, optional};
-use sampan_kubelet::pod;
+use sampan_client::{DeleteOptions, ListParams, ObjectKey, optional, pod};
 use sampan_types::replicated::ReplicatedVolume;
 
 use super::hold::{Hold, authored};

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
-use sampan_client::{ObjectKey, optional};
-use sampan_kubelet::pod;
+use sampan_client::{ObjectKey, optional, pod};
 use sampan_types::backup::Consistency;
 use sampan_types::keys;
 

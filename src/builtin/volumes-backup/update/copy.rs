@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
+use sampan_client::pod;
 use sampan_config::Settings;
-use sampan_kubelet::pod;
 use sampan_types::backup::Consistency;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};

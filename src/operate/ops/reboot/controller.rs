@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{
-    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder, crd, nodes, site,
+    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder, crd, nodes, pod,
+    site,
 };
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
-use sampan_kubelet::pod;
 use sampan_types::reboot::window::{self, Window};
 use sampan_types::reboot::{CRD_NAME, Failure, RebootPlan, Run, Step};
 use sampan_types::replicated::ReplicatedVolume;

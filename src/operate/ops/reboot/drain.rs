@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use sampan_client::nodes;
+use sampan_client::objects::controller_of;
 use sampan_client::site::{self, Relation};
 use sampan_client::volume_claims::claims_of;
-use sampan_kubelet::pod;
+use sampan_client::{nodes, pod};
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
+use sampan_scheduler::replacement;
 use sampan_scheduler::selector::Selector;
 use sampan_scheduler::snapshot::Snapshot;
 use sampan_scheduler::volumes::is_reachable;
@@ -46,17 +47,10 @@ fn claims(pod: &Pod) -> impl Iterator<Item = String> {
 
 /// Whether a replacement would lack data that survives a reboot.
 fn has_local_data(pod: &Pod) -> bool {
-    let is_written = |volume: &Volume| {
-        pod::containers(pod).any(|(_, container)| {
-            let mut mounts = container.volume_mounts.iter().flatten();
-            mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
-        })
-    };
     let mut volumes = pod::spec(pod).volumes.iter().flatten();
     needs_empty_dir(pod)
-        || volumes.any(|volume| {
-            volume.ephemeral.is_some() || (volume.host_path.is_some() && is_written(volume))
-        })
+        || replacement::writes_to_host(pod)
+        || volumes.any(|volume| volume.ephemeral.is_some())
 }
 
 /// Whether the Pod has an `emptyDir` on disk, and has not declared it disposable.
@@ -82,7 +76,7 @@ impl Cluster {
 
     /// The UIDs of the Pods that fit on another node of the site, all at the same time.
     pub(super) fn movable_pods(&self, node: &Node) -> BTreeSet<String> {
-        let mut snapshot = self.snapshot();
+        let mut snapshot = replacement::snapshot(&self.namespaces, &self.nodes, self.pods.iter());
         let mut movable = BTreeSet::new();
         for pod in self.pods_on(node) {
             if owner(pod).is_none_or(|owner| owner.kind == "DaemonSet") || has_local_data(pod) {
@@ -111,21 +105,6 @@ impl Cluster {
             }
         }
         movable
-    }
-
-    fn snapshot(&self) -> Snapshot {
-        let mut snapshot = Snapshot::default();
-        for namespace in &self.namespaces {
-            let name = namespace.metadata.name.as_deref().unwrap_or_default();
-            snapshot.set_namespace(name, namespace.metadata.labels.clone().unwrap_or_default());
-        }
-        for node in &self.nodes {
-            snapshot.set_node(node);
-        }
-        for pod in &self.pods {
-            snapshot.set_pod(Arc::new(PodInfo::new(pod)));
-        }
-        snapshot
     }
 
     fn can_take(&self, pod: &Pod, from: &Node, to: &Node) -> bool {
@@ -193,13 +172,7 @@ impl Cluster {
         let pod = self
             .pods_on(node)
             // The volume returns to a bare Pod.
-            .filter(|pod| {
-                pod.metadata
-                    .owner_references
-                    .iter()
-                    .flatten()
-                    .any(|owner| owner.controller == Some(true))
-            })
+            .filter(|pod| controller_of(&pod.metadata).is_some())
             .find(|pod| needs_empty_dir(pod) && claims(pod).any(is_replicated))?;
         Some(format!(
             "Pod {}/{} would follow its replicated volume and lose its emptyDir; if it may, annotate it and its template with {SAFE_TO_EVICT}=true",

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::{self, is_ready};
-use sampan_kubelet::pod;
+use sampan_client::pod;
 use sampan_types::reboot::{Failure, Order, RebootPlan, Reply, Run, Step};
 
 use super::cluster::Cluster;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
-use sampan_client::nodes::is_ready;
+use sampan_client::nodes::{self, is_ready};
 use sampan_client::site;
 use sampan_cluster::ha::members::MemberView;
 use sampan_types::upgrade::Status;
@@ -40,7 +40,7 @@ pub(super) fn others(
     leases: &[Lease],
 ) -> Vec<Machine> {
     let server = |member: &MemberView| {
-        let node = nodes.iter().find(|node| name_of(node) == member.name);
+        let node = nodes.iter().find(|node| nodes::name(node) == member.name);
         let subject = Subject::server(&member.name);
         let is_its = |lease: &&Lease| {
             lease.metadata.name.clone().map(Subject::Lease).as_ref() == Some(&subject)
@@ -71,14 +71,18 @@ pub(super) fn others(
         }
     };
     let agent = |node: &Node| Machine {
-        name: name_of(node).to_owned(),
+        name: nodes::name(node).to_owned(),
         role: Role::Agent,
         is_online: is_ready(node),
         is_voter: false,
         is_remote: site::is_remote(node),
         contact: contact(node),
     };
-    let is_agent = |node: &&Node| members.iter().all(|member| member.name != name_of(node));
+    let is_agent = |node: &&Node| {
+        members
+            .iter()
+            .all(|member| member.name != nodes::name(node))
+    };
     let agents = nodes.iter().filter(is_agent).map(agent);
     let mut machines: Vec<Machine> = members.iter().map(server).chain(agents).collect();
     machines.retain(|machine| machine.name != own);
@@ -119,16 +123,12 @@ pub(super) fn next_batch<'a>(
     batch
 }
 
-fn name_of(node: &Node) -> &str {
-    node.metadata.name.as_deref().unwrap_or_default()
-}
-
 /// A node that went back to a release without orders keeps the annotation, but its kubelet reports the other version.
 fn contact(node: &Node) -> Option<(Subject, Status)> {
     let status = Status::of(&node.metadata)?;
     let kubelet = &node.status.as_ref()?.node_info.as_ref()?.kubelet_version;
     let is_current = kubelet.ends_with(&format!("+sampan{}", status.version));
-    is_current.then(|| (Subject::Node(name_of(node).to_owned()), status))
+    is_current.then(|| (Subject::Node(nodes::name(node).to_owned()), status))
 }
 
 #[cfg(test)]

@@ -9,14 +9,13 @@ use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command, ValueHint, value_parser};
 use sampan_client::Client;
 use sampan_config::Settings;
-use sampan_failover::import::{self, ImageListing, ImportStore};
-use sampan_failover::upload::{self, ImportedNames};
+use sampan_images::import::{self, ImageListing, ImportStore};
+use sampan_images::upload::{self, ImportedNames};
 
 use crate::action::actions;
-use crate::cluster_access;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
-use crate::print;
+use crate::{cluster_access, print};
 
 const FILE: &str = "FILE";
 const NAME: &str = "NAME";

@@ -41,15 +41,17 @@ use sampan_apiserver::webhook::Webhooks;
 use sampan_apiserver::{admission, subresources};
 use sampan_client::Client;
 use sampan_client::node_trust::extra;
-use sampan_cluster::ha::{admission::Admission, members};
+use sampan_cluster::ha::admission::Admission;
+use sampan_cluster::ha::members;
 use sampan_cluster::info::ClusterInfo;
 use sampan_cluster::token::Passwords;
 use sampan_cluster::tunnel::Tunnels;
 use sampan_config::Settings;
 use sampan_controllers::noderole::IsServer;
 use sampan_dashboard::published::Backend as Dashboard;
-use sampan_failover::broker::ImageBroker;
-use sampan_failover::upload::server::{self as image_uploads, ImportTarget};
+use sampan_images::broker::ImageBroker;
+use sampan_images::upload::server as image_uploads;
+use sampan_images::upload::server::ImportTarget;
 use sampan_net::ServerIdentity;
 use sampan_net::health::{Check, CheckScope, Health};
 use sampan_ops::host_facts;
@@ -60,23 +62,16 @@ use sampan_util::{Backoff, ComponentSupervisor, Shutdown, task};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::access;
 use crate::api_listener::{self, ApiListener};
-use crate::audit;
-use crate::ca_rotation;
 use crate::certificates::{self, ApiKeys, Certificates};
 use crate::components::{self, Disabled, Gate};
 use crate::datastore::{self, Datastore};
-use crate::egress;
-use crate::encryption;
-use crate::ha;
-use crate::identity;
 use crate::lease_timing::LeaseTiming;
 use crate::node::NodeIdentity;
-use crate::parts;
-use crate::preflight;
-use crate::server_versions;
-use crate::started;
+use crate::{
+    access, audit, ca_rotation, egress, encryption, ha, identity, parts, preflight,
+    server_versions, started,
+};
 
 /// The server's user for bootstrapping the cluster; request handlers never act as it.
 const SETUP_USER: &str = "system:apiserver";
@@ -583,7 +578,7 @@ impl Front {
         }
         let images = ImageBroker {
             client: Client::new(server.transport(components::image_broker_user())),
-            kubelets: sampan_failover::Kubelets {
+            kubelets: sampan_images::kubelets::Kubelets {
                 relay: Arc::clone(given.relay),
                 is_server: Arc::clone(&given.is_server),
             },

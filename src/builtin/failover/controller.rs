@@ -7,21 +7,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use sampan_client::objects::controller_of;
 use sampan_client::pod::{self, node_of};
 use sampan_client::{Client, Error, Informers, ListParams, Lister, Recorder, crd, nodes};
+use sampan_images::kubelets::{self, Kubelets};
+use sampan_images::workload;
 use sampan_kubelet::images::protocol::{INVENTORY_PATH, ImageVersion, is_digest_of};
-use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::snapshot::Snapshot;
 use sampan_scheduler::{Configuration, PlacementHints, replacement};
 use sampan_types::keys;
 use sampan_types::replicated::{Phase, ReplicatedVolume};
-use sampan_util::Shutdown;
 
-use crate::kubelets::{self, Kubelets};
 use crate::plan::{self, MovablePod, NodeImages, RequiredImage};
-use crate::{eviction, home, last_run, standby, workload};
+use crate::{eviction, standby};
 
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -34,8 +33,8 @@ pub struct Settings {
     pub taints: Vec<&'static str>,
 }
 
-pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
-    let informers = Informers::new(client.clone(), stop.clone());
+/// Never returns.
+pub async fn run(client: Client, settings: Settings, informers: &Informers) {
     let cluster = Cluster {
         pods: informers.lister(),
         nodes: informers.lister(),
@@ -43,20 +42,8 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
         client,
         settings,
     };
-    let loops = async {
-        informers.synced().await;
-        tokio::join!(
-            last_run::run(&cluster),
-            eviction::run(&cluster),
-            home::run(&cluster),
-            standby::run(&cluster)
-        )
-    };
-    tokio::select! {
-        biased;
-        () = stop.wait() => {}
-        _ = loops => {}
-    }
+    informers.synced().await;
+    tokio::join!(eviction::run(&cluster), standby::run(&cluster));
 }
 
 pub(crate) struct Cluster {

@@ -18,7 +18,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::controller::Cluster;
 use crate::plan::{self, Placement};
-use crate::{kubelets, workload};
 
 const DELAY: Duration = Duration::from_secs(20);
 /// The replacements of one round are scheduled by the next.

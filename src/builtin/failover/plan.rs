@@ -4,20 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{Container, Pod, Toleration, Volume};
+use k8s_openapi::api::core::v1::{Pod, Toleration, Volume};
 use sampan_client::objects::controller_of;
 use sampan_client::pod::node_of;
+use sampan_images::resources::ImportedImage;
+use sampan_images::workload::images;
 use sampan_kubelet::images::protocol::{CachedImage, ImageVersion};
 use sampan_kubelet::pod;
 use sampan_scheduler::Configuration;
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::pod_info::PodInfo;
-use sampan_scheduler::profile::Profile;
 use sampan_scheduler::replacement::{is_read_only, replacement_of};
 use sampan_scheduler::snapshot::Snapshot;
-
-use crate::resources::ImportedImage;
-use crate::workload::images;
 
 /// What admission gives a Pod, and what it gave a stateless one up to version 0.2.
 const DEFAULT_TOLERATION_SECONDS: [i64; 2] = [300, 20];

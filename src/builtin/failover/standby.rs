@@ -11,8 +11,11 @@ use sampan_client::crd::modify;
 use sampan_client::pod::{self, node_of};
 use sampan_client::site::{self, Relation};
 use sampan_client::{Change, Error, nodes};
+use sampan_images::resources::WorkloadImage;
+use sampan_images::workload;
 use sampan_kubelet::images::protocol::{ImageVersion, STANDBY_PATH, StandbyRequest};
 use sampan_scheduler::node_info::NodeInfo;
+use sampan_scheduler::replacement::claims_of_replica;
 use sampan_util::Backoff;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -20,8 +23,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::controller::{Cluster, runs_sampan};
 use crate::plan::{self, MovablePod, NodeImages, Placement, RequiredImage};
-use crate::resources::WorkloadImage;
-use crate::{kubelets, workload};
 
 /// Lets a rollout pull first, and bounds the cost of constant changes.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -105,7 +106,7 @@ pub(crate) async fn run(cluster: &Cluster) {
     let (of_pods, of_nodes) = (Arc::clone(&changed), Arc::clone(&changed));
     cluster.pods.on_change(move |change| {
         let may_move = plan::is_stateless_replica(change.object())
-            || plan::claims_of_replica(change.object()).next().is_some();
+            || claims_of_replica(change.object()).next().is_some();
         if may_move && changes_needs(change) {
             of_pods.notify_one();
         }

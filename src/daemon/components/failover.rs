@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::Node;
-use sampan_client::{Client, ListParams, nodes};
+use sampan_client::{Client, Informers, ListParams, nodes};
 use sampan_cluster::lost_nodes::Detector;
 use sampan_config::Settings;
 use sampan_config::settings::NodeFailover;
@@ -82,9 +82,25 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
             .collect(),
     };
     addon::start(context, move |client, stop| {
-        controller::run(client, settings.clone(), stop)
+        run_loops(client, settings.clone(), stop)
     })
     .await
+}
+
+/// They share one identity and its caches.
+async fn run_loops(client: Client, settings: controller::Settings, stop: Shutdown) {
+    let informers = Informers::new(client.clone(), stop.clone());
+    let pods = informers.lister();
+    let loops = futures_util::future::join3(
+        sampan_images::last_run::run(&client, &pods),
+        sampan_sites::run(client.clone(), settings.scheduler.clone(), &informers),
+        controller::run(client.clone(), settings, &informers),
+    );
+    tokio::select! {
+        biased;
+        () = stop.wait() => {}
+        _ = loops => {}
+    }
 }
 
 async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {

@@ -187,8 +187,7 @@ impl Session {
         let (reader, writer) = std::io::pipe()?;
         let name = name.to_owned();
         let written = tokio::task::spawn_blocking(move || api::write_named(archive, &name, writer));
-        let imported =
-            sampan_failover::upload::client::import(&self.access.transport, reader).await;
+        let imported = sampan_images::upload::client::import(&self.access.transport, reader).await;
         match written.await? {
             Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),
             _ => Ok(imported.map(drop)?),

@@ -23,7 +23,7 @@ pub struct Kubelets {
 
 impl Kubelets {
     /// A blob from `offset` on.
-    pub(crate) async fn blob(&self, node: &str, digest: &str, offset: u64) -> Result<Body, Error> {
+    pub async fn blob(&self, node: &str, digest: &str, offset: u64) -> Result<Body, Error> {
         let path = format!("{BLOBS_PATH}/{digest}?offset={offset}");
         let response = self.open(node, &path, None).await?;
         if offset == 0 || response.status() == StatusCode::PARTIAL_CONTENT {
@@ -60,7 +60,7 @@ impl Kubelets {
         }
     }
 
-    pub(crate) async fn call<T: DeserializeOwned>(
+    pub async fn call<T: DeserializeOwned>(
         &self,
         node: &str,
         path: &str,
@@ -84,7 +84,7 @@ fn skip(body: Body, mut bytes: u64) -> Body {
     }))
 }
 
-pub(crate) fn architecture(node: &Node) -> &str {
+pub fn architecture(node: &Node) -> &str {
     node.status
         .as_ref()
         .and_then(|status| status.node_info.as_ref())
@@ -92,7 +92,7 @@ pub(crate) fn architecture(node: &Node) -> &str {
 }
 
 /// The images in the Node's status: only the largest, and up to a minute old.
-pub(crate) fn reported_images(node: &Node) -> Vec<CachedImage> {
+pub fn reported_images(node: &Node) -> Vec<CachedImage> {
     let all = node
         .status
         .iter()

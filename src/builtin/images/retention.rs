@@ -16,7 +16,6 @@ use sampan_types::keys;
 use serde_json::Value;
 
 use crate::resources::WorkloadImage;
-use crate::workload;
 
 const DEPLOYMENT_REVISION: &str = "deployment.kubernetes.io/revision";
 const TEMPLATE: &str = "/spec/template/spec";

@@ -10,19 +10,36 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use sampan_api::link;
 use sampan_client::crd::modify;
 use sampan_client::pod::node_of;
-use sampan_client::{Change, Error, Lister, ObjectKey, Queue, runtime, site};
+use sampan_client::{
+    Change, Client, Error, Informers, Lister, ObjectKey, Queue, Recorder, runtime, site,
+};
+use sampan_images::workload;
+use sampan_scheduler::Configuration;
 use sampan_scheduler::home::{HomeWorkload, WorkloadId};
 use sampan_util::Backoff;
-use serde_json::{Value, json};
-
-use crate::controller::Cluster;
-use crate::workload;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(300));
 
-pub(crate) async fn run(cluster: &Cluster) {
+struct Cluster {
+    client: Client,
+    recorder: Recorder,
+    pods: Lister<Pod>,
+    nodes: Lister<Node>,
+    scheduler: Configuration,
+}
+
+/// Never returns.
+pub async fn run(client: Client, scheduler: Configuration, informers: &Informers) {
     let has_sites = |nodes: &Lister<Node>| !remote_nodes(nodes).is_empty();
-    cluster.nodes.wait_until(has_sites).await;
+    informers.lister().wait_until(has_sites).await;
+    let cluster = &Cluster {
+        pods: informers.lister(),
+        nodes: informers.lister(),
+        recorder: Recorder::new(client.clone(), "failover-controller", ""),
+        client,
+        scheduler,
+    };
+    informers.synced().await;
     tokio::join!(record_all(cluster), misplaced::run(cluster));
 }
 

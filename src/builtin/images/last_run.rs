@@ -7,10 +7,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::crd::modify;
-use sampan_client::{Change, Client, Error, ObjectKey, Queue, runtime};
+use sampan_client::{Change, Client, Error, Lister, ObjectKey, Queue, runtime};
 use sampan_util::Backoff;
 
-use crate::controller::Cluster;
 use crate::resources::{ImageRun, WorkloadImage};
 use crate::workload;
 
@@ -18,10 +17,10 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_s
 /// Each new tag of a workload adds an entry.
 const MAX_RUNS: usize = 200;
 
-pub(crate) async fn run(cluster: &Cluster) {
+pub async fn run(client: &Client, pods: &Lister<Pod>) {
     let queue = Queue::with_backoff(RETRY);
     let changed = queue.clone();
-    cluster.pods.on_change(move |change| {
+    pods.on_change(move |change| {
         if let Change::Applied { old, new } = change
             && runs(new) != old.as_deref().map(runs).unwrap_or_default()
         {
@@ -30,7 +29,7 @@ pub(crate) async fn run(cluster: &Cluster) {
     });
 
     runtime::work_in_turn("last-images", &queue, |key| {
-        record(&cluster.client, cluster.pods.get_key(key))
+        record(client, pods.get_key(key))
     })
     .await;
 }

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::objects::controller_of;
 use sampan_client::pod::{self, node_of};
-use sampan_client::{Change, Client, Error, Patch, nodes, site, unless_gone};
+use sampan_client::{Change, Client, Error, ListParams, Patch, nodes, site, unless_gone};
 use sampan_scheduler::decide::{self, Request};
 use sampan_scheduler::home::MISPLACED_CONDITION;
 use sampan_scheduler::node_info::NodeInfo;
@@ -22,7 +22,7 @@ use sampan_scheduler::{Configuration, replacement};
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::controller::Cluster;
+use super::Cluster;
 
 /// Bounds the cost of constant changes, and is the pause after an error.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -95,11 +95,16 @@ async fn round(cluster: &Cluster) -> Result<(), Error> {
     }
     pods.sort_by_cached_key(|pod| pod::key(pod));
 
-    let mut snapshot = cluster.snapshot().await?;
+    let namespaces = cluster.client.list(None, &ListParams::default()).await?;
+    let mut snapshot = replacement::snapshot(
+        &namespaces,
+        &cluster.nodes.list(None),
+        cluster.pods.list(None).iter().map(Arc::as_ref),
+    );
     for pod in pods {
         add_volumes(&cluster.client, &pod, &mut snapshot).await?;
         let original = snapshot.remove_pod(pod::uid(&pod));
-        let mut way_home = way_home(&pod, &snapshot, &cluster.settings.scheduler);
+        let mut way_home = way_home(&pod, &snapshot, &cluster.scheduler);
         if way_home.is_some() && !is_left_to_scheduler(&cluster.client, &pod).await? {
             way_home = None;
         }

@@ -13,15 +13,15 @@ use sampan_kubelet::pod;
 
 use crate::resources::{ImageRun, ImportedImage, WorkloadImage};
 
-pub(crate) struct PodImage {
+pub struct PodImage {
     /// In its canonical form.
-    pub(crate) name: String,
-    pub(crate) is_always_pulled: bool,
-    pub(crate) run: Option<ImageRun>,
+    pub name: String,
+    pub is_always_pulled: bool,
+    pub run: Option<ImageRun>,
 }
 
 /// Those of its containers and volumes, without ephemeral containers.
-pub(crate) fn images(pod: &Pod) -> Vec<PodImage> {
+pub fn images(pod: &Pod) -> Vec<PodImage> {
     let spec = pod::spec(pod);
     let containers = pod::init_containers(pod)
         .iter()
@@ -66,7 +66,7 @@ fn last_run(pod: &Pod, container: &str) -> Option<ImageRun> {
 }
 
 /// Each Pod of a StatefulSet has data of its own, and therefore its own last run.
-pub(crate) fn run_key(pod: &Pod, image: &str) -> String {
+pub fn run_key(pod: &Pod, image: &str) -> String {
     match controller_of(&pod.metadata) {
         Some(owner) if owner.kind == "StatefulSet" => format!("{} {image}", pod::name(pod)),
         _ => image.to_owned(),
@@ -74,10 +74,7 @@ pub(crate) fn run_key(pod: &Pod, image: &str) -> String {
 }
 
 /// The metadata of the Pod's [`WorkloadImage`]. That belongs to a Deployment or CronJob if there is one, so it outlasts rollouts.
-pub(crate) async fn record_metadata(
-    client: &Client,
-    pod: &Pod,
-) -> Result<Option<ObjectMeta>, Error> {
+pub async fn record_metadata(client: &Client, pod: &Pod) -> Result<Option<ObjectMeta>, Error> {
     let Some(direct) = controller_of(&pod.metadata).filter(|_| !pod::is_mirror(pod)) else {
         return Ok(None);
     };
@@ -106,7 +103,7 @@ pub(crate) async fn record_metadata(
     }))
 }
 
-pub(crate) async fn record(client: &Client, pod: &Pod) -> Result<WorkloadImage, Error> {
+pub async fn record(client: &Client, pod: &Pod) -> Result<WorkloadImage, Error> {
     let Some(ObjectMeta {
         name: Some(name),
         namespace,
@@ -122,14 +119,14 @@ pub(crate) async fn record(client: &Client, pod: &Pod) -> Result<WorkloadImage, 
 }
 
 /// It has no architectures if the image was not imported.
-pub(crate) async fn import_of(client: &Client, image: &str) -> Result<ImportedImage, Error> {
+pub async fn import_of(client: &Client, image: &str) -> Result<ImportedImage, Error> {
     Ok(client
         .get_opt(None, &ImportedImage::name_of(image))
         .await?
         .unwrap_or_default())
 }
 
-pub(crate) async fn pull_secrets(client: &Client, pod: &Pod) -> Vec<Secret> {
+pub async fn pull_secrets(client: &Client, pod: &Pod) -> Vec<Secret> {
     let mut secrets = Vec::new();
     for reference in pod::spec(pod)
         .image_pull_secrets
@@ -146,7 +143,7 @@ pub(crate) async fn pull_secrets(client: &Client, pod: &Pod) -> Vec<Secret> {
     secrets
 }
 
-pub(crate) async fn pull_secret_uids(client: &Client, pod: &Pod) -> BTreeSet<String> {
+pub async fn pull_secret_uids(client: &Client, pod: &Pod) -> BTreeSet<String> {
     pull_secrets(client, pod)
         .await
         .into_iter()

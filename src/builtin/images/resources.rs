@@ -1,10 +1,9 @@
 //! The custom resources of `images.sampan.io`. Each CRD is created with its first object.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use sampan_client::{Client, Error, Resource, crd, optional};
+use sampan_client::Resource;
 use sampan_cri::import::{Manifest, oci};
 use sampan_types::crd::{CustomResource, array, map, whole};
 use serde::{Deserialize, Serialize};
@@ -28,7 +27,7 @@ pub struct ImportedContent {
 
 impl ImportedImage {
     /// Image names are not valid object names.
-    pub(crate) fn name_of(image: &str) -> String {
+    pub fn name_of(image: &str) -> String {
         oci::digest(image.as_bytes()).replace(':', "-")
     }
 }
@@ -36,19 +35,19 @@ impl ImportedImage {
 /// What the cluster remembers of a workload's images. It is named after the workload's UID, and deleted with it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct WorkloadImage {
-    pub(crate) metadata: ObjectMeta,
+pub struct WorkloadImage {
+    pub metadata: ObjectMeta,
     /// By [`crate::workload::run_key`], for images with the pull policy `Always`.
-    pub(crate) last_runs: BTreeMap<String, ImageRun>,
+    pub last_runs: BTreeMap<String, ImageRun>,
     /// These may fetch the images although they do not run the workload.
-    pub(crate) standby_nodes: BTreeSet<String>,
+    pub standby_nodes: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ImageRun {
-    pub(crate) id: String,
-    pub(crate) started_at: Time,
+pub struct ImageRun {
+    pub id: String,
+    pub started_at: Time,
 }
 
 impl CustomResource for ImportedImage {

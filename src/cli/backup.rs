@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command, ValueHint, value_parser};
 use jiff::Timestamp;
+use sampan_backup::{Capture, FLUSH_PATH, Flushed, Sources, Verified};
 use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
-use sampan_ops::backup::{self, Capture, FLUSH_PATH, Flushed, Sources, Verified};
 use sampan_types::backup::ClusterJob;
 use sampan_util::disk;
 use sampan_volumes_backup::repository::lineage;
@@ -195,8 +195,8 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         Some(path) => path,
         None => {
-            let kind = backup::kind_of("manual", &capture);
-            let path = backup::default_path(&settings, &kind, &capture.manifest.server);
+            let kind = sampan_backup::kind_of("manual", &capture);
+            let path = sampan_backup::default_path(&settings, &kind, &capture.manifest.server);
             match passphrase {
                 Some(_) => path.with_added_extension("age"),
                 None => path,
@@ -244,14 +244,14 @@ pub(crate) async fn flush(settings: &Settings) -> anyhow::Result<Flushed> {
         Err(error) if error.is::<disk::Error>() => return Ok(unflushed(error)),
         transport => transport?,
     };
-    let mut flushed = match sampan_ops::check::stopped(settings) {
+    let mut flushed = match sampan_check::stopped(settings) {
         Some(_) => Err(anyhow::anyhow!("the server is not running")),
         None => request(transport).await,
     };
     // A member records where it listens, which the caller's options may lack.
     if flushed.is_err()
-        && sampan_ops::check::stopped(settings).is_none()
-        && let Some(address) = backup::member_address(&settings.server_dir())
+        && sampan_check::stopped(settings).is_none()
+        && let Some(address) = sampan_backup::member_address(&settings.server_dir())
     {
         let member = ClientConfig::of(settings)?.at(&address);
         flushed = request(member.transport("sampan-backup")?).await;
@@ -273,7 +273,7 @@ pub(crate) async fn capture(settings: &Settings) -> anyhow::Result<Capture> {
     // A single server's database has every durable write at all times.
     let risk = match capture.manifest.replicated {
         true => Some("the cluster's latest writes"),
-        false if sampan_ops::check::stopped(settings).is_some() => None,
+        false if sampan_check::stopped(settings).is_some() => None,
         false => Some("the files that the server's options name"),
     };
     if let Some((problem, risk)) = problem.zip(risk) {
@@ -288,8 +288,8 @@ fn verify(matches: &ArgMatches) -> anyhow::Result<()> {
     let file = matches.get_one::<PathBuf>(FILE).context("no file")?;
     let (parent, passphrase) = (scratch_parent(), passphrase(matches)?);
     // First, or damage may show as whatever error the garbled content causes.
-    let verified = backup::verify_checksums(file, passphrase.as_deref())
-        .and_then(|_| backup::rehearse(file, passphrase.as_deref(), &parent))
+    let verified = sampan_backup::verify_checksums(file, passphrase.as_deref())
+        .and_then(|_| sampan_backup::rehearse(file, passphrase.as_deref(), &parent))
         .with_context(|| format!("{} cannot be restored", file.display()))?;
     describe(&verified);
     print::say(NO_VOLUMES);

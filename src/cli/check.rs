@@ -1,10 +1,9 @@
 //! `sampan check`: finds problems on this machine that break a node, and prints the remedies.
 
 use clap::{ArgMatches, Command};
-
+use sampan_check::Probes;
 use sampan_daemon::components::Disabled;
 use sampan_diagnose::disk::largest_paths;
-use sampan_ops::check::{self, Probes};
 
 use crate::options::{Installation, local_command};
 use crate::{print, problems};
@@ -39,13 +38,13 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let is_disabled = Disabled::lookup(&settings);
     let (probes, list) = runtime.block_on(async {
         tokio::join!(
-            Probes::run(&settings, &is_disabled, check::ProbeScope::AllSites),
+            Probes::run(&settings, &is_disabled, sampan_check::ProbeScope::AllSites),
             problems::fetch(&settings)
         )
     });
     // A lookup of the server's name may still hang.
     runtime.shutdown_background();
-    let report = check::run(&settings, &is_disabled, &probes, Some(largest_paths));
+    let report = sampan_check::run(&settings, &is_disabled, &probes, Some(largest_paths));
     for subject in &report.passed {
         print::say(format_args!("ok: {subject}"));
     }
@@ -54,7 +53,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     if let Some(outage) = outage {
         print::say(format_args!("problem: store: {}", outage.detail));
     }
-    let node = check::node_name(&settings).unwrap_or_default();
+    let node = sampan_data_dir::stored_node_name(&settings).unwrap_or_default();
     problems::lines(&list, &node, &report)
         .iter()
         .for_each(print::say);

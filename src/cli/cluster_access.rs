@@ -13,7 +13,6 @@ use sampan_config::Settings;
 use sampan_diagnose::kind::check_name;
 use sampan_diagnose::{LocalNode, Source};
 use sampan_net::{TcpDialer, Trust};
-use sampan_ops::check;
 
 use crate::options::{Installation, local_command};
 
@@ -197,7 +196,7 @@ fn local_node(settings: &Settings, connection: &Connection) -> Option<LocalNode>
     };
     let is_server = has_ca(settings.server_dir());
     (is_server || has_ca(settings.agent_dir())).then(|| LocalNode {
-        name: check::node_name(settings),
+        name: sampan_data_dir::stored_node_name(settings),
         data_dir: settings.data_dir.clone(),
         is_server,
     })

@@ -21,11 +21,12 @@ use sampan_compose::model::Project;
 use sampan_compose::plan::Plan;
 use serde_json::json;
 
-pub(crate) use self::flags::cli;
 use self::flags::{Action, COMMAND, SERVICE};
 use crate::volume::ABANDON_TIMEOUT;
 use crate::volume::console::Terminal;
 use crate::{cluster_access, connection, print, tools};
+
+pub(crate) use self::flags::cli;
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let Ok((action, arguments)) = Action::of(matches) else {
@@ -282,7 +283,7 @@ impl Invocation<'_> {
                 .to_string_lossy()
                 .to_lowercase()
         };
-        let own_name = sampan_ops::check::node_name(&cluster_access::installed_settings()?)
+        let own_name = sampan_data_dir::stored_node_name(&cluster_access::installed_settings()?)
             .unwrap_or_else(host_name);
         let plan = commands::convert_offline(&self.load()?.project, &self.choices()?, &own_name)?;
         if self.text("node").is_none() {

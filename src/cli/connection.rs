@@ -1,9 +1,9 @@
 //! The set-up that subcommands share when they talk to this machine's server.
 
 use clap::ArgMatches;
+use sampan_backup::trial;
 use sampan_client::HttpsTransport;
 use sampan_config::Settings;
-use sampan_ops::trial;
 
 use crate::options::Installation;
 use crate::print;
@@ -44,7 +44,7 @@ fn with_warnings(installation: Installation) -> Settings {
 
 /// Connects as the administrator. `command` goes into the user agent.
 pub(crate) fn admin(settings: &Settings, command: &str) -> anyhow::Result<HttpsTransport> {
-    sampan_ops::data_dir::refuse_witness(&settings.data_dir)?;
+    sampan_backup::refuse_witness(&settings.data_dir)?;
     member(settings, command)
 }
 

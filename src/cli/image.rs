@@ -100,7 +100,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 }
 
 fn open_store(client: Client, settings: &Settings) -> anyhow::Result<ImportStore> {
-    let node = sampan_ops::check::node_name(settings).filter(|_| !settings.disable_agent);
+    let node = sampan_data_dir::stored_node_name(settings).filter(|_| !settings.disable_agent);
     let node = node.context("this server runs no node, which imports need: use another server")?;
     ImportStore::open(client, node, &settings.agent_dir())
 }

@@ -9,10 +9,11 @@ use clap::{ArgMatches, Command};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
+use sampan_backup::Sources;
+use sampan_check::inspect::{Redactor, inspect};
 use sampan_config::Settings;
+use sampan_data_dir::replaced::timestamp;
 use sampan_installer::programs::{capture, command};
-use sampan_ops::backup::{Sources, timestamp};
-use sampan_ops::inspect::{Redactor, inspect};
 
 use crate::backup::{output, output_argument, size};
 use crate::connection::{self, SERVER_OPTIONS};

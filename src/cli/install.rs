@@ -146,7 +146,7 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
     let matches = parse(role, &config.arguments.words()[1..])?;
     let settings = options::settings(&matches, role)
         .map_err(|error| Refusal::InvalidOptions(sampan_util::chain(&*error)))?;
-    let settings = sampan_ops::trial::confine(settings)?;
+    let settings = sampan_backup::trial::confine(settings)?;
     for name in &removed {
         let Some(path) = options::file_that_sets(&matches, name) else {
             continue;

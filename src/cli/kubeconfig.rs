@@ -124,8 +124,8 @@ fn require_outside_listener(settings: &Settings) -> anyhow::Result<()> {
 
 /// Not `default`, which would hide another cluster's entries when kubeconfigs are merged.
 fn default_name(settings: &Settings) -> String {
-    let node =
-        sampan_ops::check::node_name(settings).or_else(|| sampan_ops::host_facts::node_name().ok());
+    let node = sampan_data_dir::stored_node_name(settings)
+        .or_else(|| sampan_network::host_facts::node_name().ok());
     format!("sampan-{}", node.as_deref().unwrap_or("server"))
 }
 

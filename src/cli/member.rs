@@ -6,12 +6,12 @@ use sampan_client::HttpsTransport;
 use sampan_cluster::ha::members::{MemberView, PATH};
 use sampan_config::Settings;
 use sampan_config::settings::RaftProfile;
-pub(crate) use sampan_ops::members::list;
 
 use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
+pub(crate) use sampan_maintenance::members::list;
 
 const NAME: &str = "NAME";
 const RUNS_ALONE: &str = "this server runs alone; --cluster-init makes it the first of several";

@@ -9,7 +9,7 @@ use sampan_config::{Role, Settings};
 use sampan_daemon::components::Disabled;
 use sampan_installer::environment;
 use sampan_migrate::{Checks, Migration, Request, steps};
-use sampan_ops::uninstall::DEFAULT_DATA_DIR;
+use sampan_uninstall::DEFAULT_DATA_DIR;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{connection, print};

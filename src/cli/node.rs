@@ -86,7 +86,7 @@ fn run_revoke(matches: &ArgMatches) -> anyhow::Result<()> {
     );
     let transport = connection::admin(&settings, "node")?;
     ensure!(
-        sampan_ops::check::node_name(&settings).as_ref() != Some(&name),
+        sampan_data_dir::stored_node_name(&settings).as_ref() != Some(&name),
         "{name} is this machine; run the command on another server"
     );
     connection::block_on(revoke(&settings, &transport, &name, matches))

@@ -14,12 +14,12 @@ use sampan_config::{
 };
 use sampan_installer::arguments::{ARGUMENTS_FILE, Arguments};
 use sampan_installer::data_location;
-use sampan_ops::uninstall;
 use sampan_util::disk;
 
 use self::k3s_sources::K3sSources;
-pub(crate) use self::k3s_sources::export_variables;
 use crate::print;
+
+pub(crate) use self::k3s_sources::export_variables;
 
 const CONFIG: &str = "config";
 const CHECK: &str = "check";
@@ -269,7 +269,7 @@ impl Installation {
         }
         problems.extend(other_errors.iter().map(ToString::to_string));
         k3s.complete(&mut settings);
-        let is_default = settings.data_dir == Path::new(uninstall::DEFAULT_DATA_DIR);
+        let is_default = settings.data_dir == Path::new(sampan_uninstall::DEFAULT_DATA_DIR);
         let is_given = given.iter().any(|name| name == "data-dir");
         let is_callers = matches.contains_id(CONFIG)
             || CHOOSING_VARIABLES
@@ -278,9 +278,9 @@ impl Installation {
         if !is_given && (is_default || !is_callers) {
             settings.data_dir = data_location::for_commands(settings.data_dir);
         }
-        settings.witness |= sampan_ops::data_dir::is_witness(&settings.data_dir);
+        settings.witness |= sampan_backup::is_witness(&settings.data_dir);
         settings.disable_agent |= settings.witness;
-        let settings = sampan_ops::trial::confine(settings)?;
+        let settings = sampan_backup::trial::confine(settings)?;
         Ok(Self { settings, problems })
     }
 }
@@ -297,7 +297,9 @@ fn is_other_instance(given: &[(String, String)]) -> bool {
     let named = given.iter().find(|(name, _)| name == "data-dir");
     let named = named.map(|(_, value)| value.clone());
     let named = named.or_else(|| std::env::var("SAMPAN_DATA_DIR").ok());
-    named.is_some_and(|named| uninstall::installed_data_dir() != Some(named.into()))
+    named.is_some_and(|named| {
+        sampan_installer::data_location::installed_data_dir() != Some(named.into())
+    })
 }
 
 /// Empty if the command targets another instance.

@@ -3,10 +3,10 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use sampan_check::Report;
 use sampan_config::Settings;
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, check_key};
 use sampan_diagnose::{Layer, LocalNode, Source};
-use sampan_ops::check::{self, Report};
 
 use crate::status::ClientConfig;
 
@@ -18,7 +18,7 @@ const MAX_AFFECTED: usize = 10;
 /// The same list as that of `sampan why`, or why this machine cannot get it.
 pub(crate) async fn fetch(settings: &Settings) -> Result<ProblemList, String> {
     let elsewhere = "only a server can list them; run `sudo sampan why` there";
-    if check::stopped(settings).is_some() {
+    if sampan_check::stopped(settings).is_some() {
         return Err("sampan does not run".to_owned());
     }
     if settings.is_trial {
@@ -29,7 +29,7 @@ pub(crate) async fn fetch(settings: &Settings) -> Result<ProblemList, String> {
     let transport = config.ok_or(elsewhere)?.transport("sampan-status");
     let transport = transport.map_err(|error| format!("{error:#}"))?;
     let local = LocalNode {
-        name: check::node_name(settings),
+        name: sampan_data_dir::stored_node_name(settings),
         data_dir: settings.data_dir.clone(),
         is_server: true,
     };
@@ -142,7 +142,11 @@ mod tests {
     fn the_list_knows_the_checks_by_their_names() {
         assert_eq!(
             [DISK_CHECK, MOUNTS_CHECK, INGRESS_PORTS_CHECK],
-            [check::DISK_SPACE, check::MOUNTS, check::INGRESS_PORTS]
+            [
+                sampan_check::DISK_SPACE,
+                sampan_check::MOUNTS,
+                sampan_check::INGRESS_PORTS
+            ]
         );
     }
 
@@ -154,9 +158,9 @@ mod tests {
         };
         let own = Report {
             passed: Vec::new(),
-            findings: vec![check::Finding {
-                subject: check::DISK_SPACE,
-                severity: check::Severity::Warning,
+            findings: vec![sampan_check::Finding {
+                subject: sampan_check::DISK_SPACE,
+                severity: sampan_check::Severity::Warning,
                 message: String::new(),
             }],
         };

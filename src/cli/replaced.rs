@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use jiff::Timestamp;
+use sampan_backup::replaced::{self, ClusterVolumes, Kind, Listing, Needs, ReplacedData, Size};
 use sampan_client::Client;
 use sampan_config::Settings;
-use sampan_ops::replaced::{self, ClusterVolumes, Kind, Listing, Needs, ReplacedData, Size};
 use sampan_volumes::local_storage::inventory;
 
 use crate::options::{Installation, local_command};
@@ -154,7 +154,7 @@ fn remove(settings: &Settings, confirmed: &[ReplacedData]) -> anyhow::Result<()>
     }
 
     if confirmed.iter().any(|data| data.kind == Kind::Volume)
-        && let Some(node) = sampan_ops::check::node_name(settings)
+        && let Some(node) = sampan_data_dir::stored_node_name(settings)
     {
         // If this fails, the node's next survey corrects its list.
         drop(request(ClientConfig::of(settings), async |client| {

@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use jiff::Timestamp;
+use sampan_backup::{Restore, Restored, RestoredRevocations};
 use sampan_cluster::backup::Manifest;
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
-use sampan_ops::backup::{self, Restore, Restored, RestoredRevocations};
-use sampan_ops::uninstall::DEFAULT_DATA_DIR;
 use sampan_pki::rotation::RestoredKeys;
+use sampan_uninstall::DEFAULT_DATA_DIR;
 use sampan_util::disk;
 use sampan_volumes_backup::repository::cluster::{self, Download, Recovery};
 use sampan_volumes_backup::repository::control::Control;
@@ -199,11 +199,11 @@ struct Request<'a> {
 fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     let (file, passphrase) = (request.file, request.passphrase.as_deref());
     let refused = || format!("nothing was changed: cannot restore {}", file.display());
-    let manifest = backup::verify_checksums(file, passphrase).with_context(refused)?;
+    let manifest = sampan_backup::verify_checksums(file, passphrase).with_context(refused)?;
     if !request.force
         && !request.is_trial
         && request.remote.is_none()
-        && let Some(peer) = backup::running_peers(settings, &manifest).first()
+        && let Some(peer) = sampan_backup::running_peers(settings, &manifest).first()
     {
         anyhow::bail!(
             "nothing was changed: the server at {peer} still runs, so a restore would split the cluster in two. Stop all servers \
@@ -355,7 +355,7 @@ fn choose_server(
     restore: &mut Restore,
     wanted: Option<&String>,
 ) -> anyhow::Result<bool> {
-    let own = sampan_ops::data_dir::stored_node_name(settings);
+    let own = sampan_data_dir::stored_node_name(settings);
     let taker = restore.verified.manifest.server.clone();
     let Some(wanted) = wanted else {
         let servers = Vec::from_iter(restore.servers().unwrap_or_default());

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use anyhow::Context;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use k8s_openapi::api::core::v1::Node;
+use sampan_check::Probes;
 use sampan_client::{Client, Credentials, HttpsTransport, ListParams};
 use sampan_cluster::tunnel::{self, TunnelList};
 use sampan_config::Settings;
 use sampan_daemon::components::{Disabled, tunnel_status};
 use sampan_diagnose::disk::largest_paths;
 use sampan_net::{TcpDialer, Trust};
-use sampan_ops::check::{self, Probes};
-use sampan_ops::reboot::command as reboot;
 use sampan_pki::{CertificateInfo, Identity, PrivateKey};
+use sampan_reboot::command as reboot;
 use sampan_util::disk;
 
 use crate::options::{Installation, local_command};
@@ -47,7 +47,7 @@ pub(crate) fn cli() -> Command {
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let Installation { settings, problems } = Installation::of(matches)?;
     anyhow::ensure!(
-        !check::needs_root(&settings),
+        !sampan_check::needs_root(&settings),
         "only root can read the state of this machine: run `sudo sampan status`"
     );
     let is_quiet = matches.get_flag(QUIET);
@@ -58,7 +58,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         let lines = crate::restore::trial::status(&settings.data_dir);
         lines.iter().for_each(print::say);
     }
-    if let Some(problem) = check::stopped(&settings) {
+    if let Some(problem) = sampan_check::stopped(&settings) {
         anyhow::bail!(problem);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -70,13 +70,13 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         true => (Probes::default(), Ok(Default::default())),
         false => runtime.block_on(async {
             tokio::join!(
-                Probes::run(&settings, &is_disabled, check::ProbeScope::Home),
+                Probes::run(&settings, &is_disabled, sampan_check::ProbeScope::Home),
                 problems::fetch(&settings)
             )
         }),
     };
-    let scan = (!is_quiet).then_some(largest_paths as check::DiskScanner);
-    let checked = check::run(&settings, &is_disabled, &probes, scan);
+    let scan = (!is_quiet).then_some(largest_paths as sampan_check::DiskScanner);
+    let checked = sampan_check::run(&settings, &is_disabled, &probes, scan);
     let ready_word = (!is_quiet).then(|| problems::ready(&list, &checked));
     let ready = runtime.block_on(show_readiness(&settings, ready_word));
     // A scan of the disk may still run.
@@ -91,7 +91,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             print::say(format_args!("manifests: {error}"));
         }
         checked.findings.iter().for_each(print::say);
-        let node = check::node_name(&settings).unwrap_or_default();
+        let node = sampan_data_dir::stored_node_name(&settings).unwrap_or_default();
         problems::lines(&list, &node, &checked)
             .iter()
             .for_each(print::say);
@@ -106,7 +106,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 /// Fails unless the server and this machine's node are ready. Without a word for that state, it prints nothing.
 async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow::Result<()> {
     let is_quiet = ready_word.is_none();
-    if let Some(problem) = check::waiting(settings) {
+    if let Some(problem) = sampan_check::waiting(settings) {
         anyhow::bail!(problem);
     }
     let client_config = ClientConfig::of(settings)?;
@@ -144,8 +144,8 @@ async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow
         anyhow::bail!("the store does not accept writes: {why}");
     }
     let own = LocalNode {
-        name: check::node_name(settings),
-        since: check::running_since(settings),
+        name: sampan_data_dir::stored_node_name(settings),
+        since: sampan_check::running_since(settings),
     };
     let report = Report::of(&health, &nodes, &own, ready_word.unwrap_or_default());
     if !is_quiet {
@@ -281,7 +281,7 @@ impl ClientConfig {
         Ok(Self {
             servers: serde_json::from_str(&read_own_file(&servers)?)
                 .map_err(|error| disk::Error::damaged(&servers, error))?,
-            node: check::node_name(settings),
+            node: sampan_data_dir::stored_node_name(settings),
             is_agent,
             identity,
             trust,

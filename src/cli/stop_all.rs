@@ -16,5 +16,5 @@ pub(crate) fn cli() -> Command {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let data_dir = Installation::of(matches)?.settings.data_dir;
-    sampan_ops::uninstall::stop_all(&data_dir, &mut |line| print::say(line))
+    sampan_uninstall::stop_all(&data_dir, &mut |line| print::say(line))
 }

@@ -1,7 +1,7 @@
 //! `sampan uninstall`: reverts all changes to this machine.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use sampan_ops::uninstall::{self, Request};
+use sampan_uninstall::Request;
 
 use crate::{confirm, print};
 
@@ -52,5 +52,5 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             destroyed,
         )
     };
-    uninstall::run(&request, &confirm, &mut |line| print::say(line))
+    sampan_uninstall::run(&request, &confirm, &mut |line| print::say(line))
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
+use sampan_backup::Capture;
 use sampan_client::HttpsTransport;
 use sampan_config::Settings;
 use sampan_daemon::components::Disabled;
 use sampan_duration::Syntax;
-use sampan_ops::backup::Capture;
-use sampan_ops::upgrade::command::{
+use sampan_upgrade::command::{
     ALLOW_DOWNGRADE, ALLOW_UNSIGNED, CHECK, Host, Options, Printer, ROLLOUT,
 };
-use sampan_ops::upgrade::{cluster, local};
+use sampan_upgrade::{cluster, local};
 
 use crate::status::ClientConfig;
 use crate::{connection, print};
@@ -142,7 +142,7 @@ impl Host for ThisMachine {
 #[cfg(test)]
 mod tests {
     use sampan_api::kinds::skew;
-    use sampan_ops::upgrade::unserved::minor_in;
+    use sampan_upgrade::unserved::minor_in;
 
     #[test]
     fn the_minor_is_read_from_this_release_and_earlier_ones() {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use sampan_netlink::{Group, Monitor, Protocol};
-use sampan_ops::host_facts;
+use sampan_network::host_facts;
 
 /// Changes come in bursts: the old address is removed, then the new one and its routes are added.
 const SETTLE: Duration = Duration::from_millis(500);

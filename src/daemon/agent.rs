@@ -24,11 +24,11 @@ use sampan_client::{Client, Informers};
 use sampan_cluster::info::{self, ClusterInfo};
 use sampan_cluster::join::JoiningNode;
 use sampan_config::Settings;
+use sampan_data_dir::CLUSTER_FILE;
 use sampan_host::Journal;
 use sampan_kubelet::runtime::images::Imported;
 use sampan_network::Network;
 use sampan_network::cni::server::FormerAddressLookup;
-use sampan_ops::data_dir::CLUSTER_FILE;
 use sampan_util::inotify::FileWatcher;
 use sampan_util::{ComponentSupervisor, Shutdown};
 use tokio::sync::{Notify, SetOnce, watch};
@@ -181,7 +181,7 @@ pub(crate) async fn run(
         joined = newcomer.join() => joined?,
         () = shutdown.wait() => return Ok(()),
     };
-    sampan_ops::data_dir::record_held(&settings.data_dir);
+    crate::data_location::record_held(&settings.data_dir);
     let cache = settings.agent_dir().join(CLUSTER_FILE);
     let authorities = AuthoritySource::Cluster {
         servers: joined.servers.clone(),

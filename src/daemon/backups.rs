@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use futures_util::future::BoxFuture;
+use sampan_backup::{Capture, Sources, flush};
 use sampan_cluster::token::stored_password;
 use sampan_config::Settings;
-use sampan_ops::backup::{Capture, Sources, flush};
 use sampan_store::Store;
 use sampan_util::task;
 use sampan_volumes_backup::controller::Server;
@@ -24,7 +24,7 @@ pub fn for_upload(capture: Capture) -> ClusterBackup {
 
 /// Installs restic if it is missing and this node was set up by `sampan install`.
 pub fn install_restic(data_dir: &Path) -> anyhow::Result<()> {
-    if sampan_ops::uninstall::installed_data_dir().as_deref() == Some(data_dir) {
+    if sampan_installer::data_location::installed_data_dir().as_deref() == Some(data_dir) {
         sampan_installer::ensure_restic(&mut |line| tracing::info!("{line}"))?;
     }
     Ok(())

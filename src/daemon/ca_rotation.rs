@@ -23,7 +23,7 @@ pub(crate) fn of_server(
     member: Option<&Member>,
     reload: Reload,
 ) -> anyhow::Result<Arc<ServerRotation>> {
-    let name = sampan_ops::backup::Sources::of(settings).server;
+    let name = sampan_backup::Sources::of(settings).server;
     let member = member.map(|member| (Arc::clone(&member.store), member.network.clone()));
     let directory = settings.server_dir().join("tls");
     Ok(ServerRotation::new(name, directory, member, reload)?)

@@ -54,7 +54,7 @@ use sampan_images::upload::server as image_uploads;
 use sampan_images::upload::server::ImportTarget;
 use sampan_net::ServerIdentity;
 use sampan_net::health::{Check, CheckScope, Health};
-use sampan_ops::host_facts;
+use sampan_network::host_facts;
 use sampan_pki::server::ServerPki;
 use sampan_store::Store;
 use sampan_util::metrics::family::Family;
@@ -645,10 +645,7 @@ impl Front {
                 client,
             ))
             .merge(sampan_cluster::ha::admission::router(admission))
-            .merge(sampan_ops::backup::router(
-                settings,
-                given.datastore.store(),
-            ))
+            .merge(sampan_backup::router(settings, given.datastore.store()))
             .merge(given.tunnels.router())
             .merge(self.images.router())
             .merge(image_uploads::router(imports))

@@ -18,9 +18,9 @@ use sampan_cluster::token;
 use sampan_config::Settings;
 use sampan_config::options::{self, Scope};
 use sampan_config::settings::RaftProfile;
+use sampan_data_dir::{RESTORED_MEMBER, RESTORED_STORE};
 use sampan_etcd::Marker;
 use sampan_installer::data_location;
-use sampan_ops::data_dir::{RESTORED_MEMBER, RESTORED_STORE};
 use sampan_pki::Authority;
 use sampan_pki::rotation::Rotation;
 use sampan_store::raft::{
@@ -110,7 +110,7 @@ pub(crate) async fn open(
     node: Option<&NodeIdentity>,
 ) -> anyhow::Result<Datastore> {
     let datastore = open_store(settings, node).await?;
-    sampan_ops::data_dir::record_held(&settings.data_dir);
+    crate::data_location::record_held(&settings.data_dir);
     Ok(datastore)
 }
 
@@ -319,7 +319,7 @@ pub fn prepare_rejoin(settings: &Settings) -> anyhow::Result<PathBuf> {
         settings.data_dir.display()
     );
     // First, because the record of a running server lags behind its membership.
-    let _lock = sampan_ops::data_dir::lock(&settings.data_dir)?;
+    let _lock = sampan_data_dir::lock(&settings.data_dir)?;
     anyhow::ensure!(
         !read().is_some_and(|record| record.is_alone()),
         "this server is the only member of its cluster, so no other one has its data; nothing was changed"
@@ -359,7 +359,7 @@ async fn open_member(
             RaftProfile::Fast => Timing::FAST,
             RaftProfile::Slow => Timing::SLOW,
         },
-        trial_marker: Some(settings.data_dir.join(sampan_ops::upgrade::RECORD_FILE)),
+        trial_marker: Some(settings.data_dir.join(sampan_upgrade::RECORD_FILE)),
         read_barrier: !crate::faults::is_set("read-barrier"),
         ..RaftOptions::new(files(settings), own.clone())
     };
@@ -385,8 +385,7 @@ pub(crate) fn peer_address(
     let address = given.or_else(|| controlplane::advertised(settings, node).first().copied());
     let Some(address) = address.filter(|ip| *ip != crate::placeholder::ADDRESS) else {
         // Its node reports the address once there is one; a server without a node would never learn it.
-        let recorded =
-            node.and_then(|_| sampan_ops::backup::member_address(&settings.server_dir()));
+        let recorded = node.and_then(|_| sampan_backup::member_address(&settings.server_dir()));
         return recorded.context("this machine has no address at which other servers could reach it; set --advertise-address");
     };
     Ok(SocketAddr::new(address, settings.https_listen_port).to_string())
@@ -426,7 +425,7 @@ fn forget_membership(settings: &Settings) -> anyhow::Result<()> {
 
 /// `--cluster-reset`.
 pub(crate) fn reset(settings: &Settings) -> anyhow::Result<()> {
-    sampan_ops::data_dir::refuse_witness(&settings.data_dir)?;
+    sampan_backup::refuse_witness(&settings.data_dir)?;
     anyhow::ensure!(
         !is_on_etcd(settings),
         "this server's data is in etcd, so there is nothing to reset: recover etcd with its own tools, or run `sampan restore FILE`"

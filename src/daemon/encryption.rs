@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use sampan_apiserver::encryption::{Keyring, Keys, Rules};
 use sampan_apiserver::registry::server::Core;
 use sampan_apiserver::rotation::{Copies, Failure, Rotation};
+use sampan_backup::encryption::read_rules;
 use sampan_config::Settings;
-use sampan_ops::encryption::read_rules;
 use sampan_store::{SqliteStore, Store as _};
 use sampan_util::{Shutdown, disk, file};
 

@@ -16,6 +16,7 @@ mod certificates;
 pub mod components;
 mod controlplane;
 mod cron_zone;
+pub mod data_location;
 mod datastore;
 mod egress;
 mod encryption;
@@ -47,10 +48,11 @@ pub mod witness;
 use anyhow::Context;
 pub use option_warnings::option_warnings;
 pub use sampan_addons::manifests::errors as manifest_errors;
+use sampan_backup::trial;
 use sampan_cluster::token;
 use sampan_config::{Role, Settings};
 use sampan_installer::last_start::Configuration;
-use sampan_ops::{check, data_dir, host_facts, trial, uninstall, upgrade};
+use sampan_network::host_facts;
 
 pub use crate::datastore::prepare_rejoin;
 
@@ -59,7 +61,7 @@ pub fn run_server(settings: Settings) -> anyhow::Result<()> {
     sampan_store::sqlite::use_our_allocator();
     if settings.cluster_reset {
         logging::init(settings.debug);
-        let _lock = data_dir::lock(&settings.data_dir)?;
+        let _lock = sampan_data_dir::lock(&settings.data_dir)?;
         return datastore::reset(&settings);
     }
     let ended = match settings.witness {
@@ -94,7 +96,7 @@ pub fn run_agent(settings: Settings) -> anyhow::Result<()> {
 /// Checks whether a server could start with these settings; changes nothing, and works beside a running one.
 pub fn check_server(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
-    data_dir::refuse_emptied(&settings.data_dir, false)?;
+    crate::data_location::refuse_emptied(&settings.data_dir, false)?;
     Configuration::check(&settings)?;
     let node = preflight::server(&settings)?;
     if let Some(node) = &node {
@@ -107,7 +109,7 @@ pub fn check_server(settings: Settings) -> anyhow::Result<()> {
 /// Checks whether an agent could start with these settings; changes nothing, and works beside a running one.
 pub fn check_agent(settings: Settings) -> anyhow::Result<()> {
     let settings = prepared(settings)?;
-    data_dir::refuse_emptied(&settings.data_dir, false)?;
+    crate::data_location::refuse_emptied(&settings.data_dir, false)?;
     Configuration::check(&settings)?;
     let node = preflight::agent(&settings)?;
     preflight::registries(&settings)?;
@@ -177,10 +179,10 @@ where
         // Until a service is ready, systemd holds back the end of the boot.
         notify::notify("READY=1");
     }
-    data_dir::wait_for_disk(&settings.data_dir);
-    data_dir::enter(role, &settings)?;
+    crate::data_location::wait_for_disk(&settings.data_dir);
+    crate::data_location::enter(role, &settings)?;
     let settings = prepared(settings)?;
-    if let Some(replaced) = upgrade::finish(&settings)? {
+    if let Some(replaced) = sampan_upgrade::finish(&settings)? {
         tracing::warn!(replaced = %replaced.display(), "an interrupted upgrade had changed the datastore's format; restored the backup from before it");
     }
     if sampan_installer::runtime::PrivateRuntime::of(&settings.data_dir).recover()? {
@@ -199,12 +201,12 @@ where
         tracing::warn!("{warning}");
     }
     let node = preflight(&settings)?;
-    check::log_clock(&settings);
+    sampan_check::log_clock(&settings);
     process::reset_umask();
     process::raise_file_limit();
     process::lower_oom_score();
     let data_dir = settings.data_dir.clone();
-    let _lock = data_dir::lock(&data_dir)?;
+    let _lock = sampan_data_dir::lock(&data_dir)?;
     if let Err(error) = configuration.record(&data_dir) {
         tracing::warn!(%error, "cannot record the configuration");
     }
@@ -213,7 +215,7 @@ where
         if init::ends_with_container() {
             init::share_mounts();
         }
-        uninstall::clean_up_previous_locations(&data_dir)?;
+        sampan_uninstall::clean_up_previous_locations(&data_dir)?;
         if let Err(error) = inotify_limits::raise(&settings) {
             tracing::warn!("cannot raise the inotify limits: {error:#}");
         }
@@ -234,7 +236,7 @@ where
     // Containers outlive sampan, but at machine shutdown nothing else would stop them gracefully.
     if process::is_machine_shutting_down() {
         notify::notify(&format!("EXTEND_TIMEOUT_USEC={}", stop_timeout.as_micros()));
-        uninstall::end_containers(&data_dir);
+        sampan_uninstall::end_containers(&data_dir);
     } else {
         shutdown_unit::leave(&data_dir, stop_timeout);
     }

@@ -1,5 +1,7 @@
 //! Logging to standard error, which the service manager or the shell captures.
 
+mod aliases;
+
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
@@ -18,15 +20,16 @@ const SERVICE_LOG_BYTES: u64 = 16 << 20;
 /// `SAMPAN_LOG` takes tracing's filter syntax and wins over `--debug`.
 pub(crate) fn init(debug: bool) {
     let default = if debug {
-        "info,sampan=debug,sampan_api=debug,sampan_apiserver=debug,sampan_client=debug,sampan_cluster=debug,\
-         sampan_controllers=debug,sampan_cri=debug,sampan_daemon=debug,sampan_dns=debug,sampan_host=debug,\
-         sampan_kubelet=debug,sampan_net=debug,sampan_network=debug,sampan_proxy=debug,sampan_scheduler=debug,\
-         sampan_store=debug"
+        // A target is a prefix, so this selects all of our crates.
+        "info,sampan=debug"
     } else {
         // The library logs every failed heartbeat as an error; the store reports what an operator needs.
         "info,openraft=off"
     };
-    let filter = EnvFilter::try_from_env("SAMPAN_LOG").unwrap_or_else(|_| EnvFilter::new(default));
+    let filter = std::env::var("SAMPAN_LOG")
+        .ok()
+        .and_then(|filter| EnvFilter::try_new(aliases::expand(&filter)).ok())
+        .unwrap_or_else(|| EnvFilter::new(default));
     let log = LogFile::behind(io::stderr(), Path::new(SERVICE_LOG), SERVICE_LOG_BYTES);
     let log = log.map(Arc::new);
     let subscriber = tracing_subscriber::fmt()

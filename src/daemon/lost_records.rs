@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::{Client, Patch, Recorder};
+use sampan_data_dir::REPORTED_FILE;
 use sampan_diagnose::problems::LOST_WRITES;
-use sampan_ops::data_dir::REPORTED_FILE;
 use sampan_pki::files::{self, PRIVATE};
 use sampan_store::raft::{LostWrites, RaftStore};
 use sampan_store::{SqliteOptions, Store as _};

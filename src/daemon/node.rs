@@ -7,9 +7,9 @@ use anyhow::anyhow;
 use sampan_api::user::well_known::NODE_USER_PREFIX;
 use sampan_config::Settings;
 use sampan_config::settings::Taint;
+use sampan_data_dir::RESTORED_NODE_NAME;
 use sampan_kubelet::arguments;
-use sampan_ops::data_dir::RESTORED_NODE_NAME;
-use sampan_ops::host_facts;
+use sampan_network::host_facts;
 use sampan_pki::CertificateInfo;
 use sampan_util::disk;
 

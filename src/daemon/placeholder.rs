@@ -8,7 +8,8 @@ use anyhow::Context;
 use sampan_host::undo::NetworkUndo as _;
 use sampan_host::{Change, Journal};
 use sampan_netlink::route::{Address, Connection};
-pub(crate) use sampan_ops::host_facts::PLACEHOLDER as ADDRESS;
+
+pub(crate) use sampan_network::host_facts::PLACEHOLDER as ADDRESS;
 
 /// Puts the address on the loopback interface while the node uses it, and removes it afterwards.
 pub(crate) fn follow(node_ips: &[IpAddr], journal: &Journal) -> anyhow::Result<()> {

@@ -6,20 +6,15 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use anyhow::Context;
 use sampan_cluster::info;
 use sampan_config::{Settings, conflicts};
+use sampan_data_dir::MOVE_ASIDE;
 use sampan_kubelet::runtime::registries::Registries;
-use sampan_ops::data_dir::{self, MOVE_ASIDE};
-use sampan_ops::host_facts;
+use sampan_network::host_facts;
 use sampan_pki::JoinToken;
 use sampan_util::disk;
 
-use crate::access;
-use crate::admission;
-use crate::audit;
 use crate::components::{self, Disabled};
-use crate::controlplane;
-use crate::encryption;
-use crate::identity;
 use crate::node::NodeIdentity;
+use crate::{access, admission, audit, controlplane, encryption, identity};
 
 /// Validates a server's settings; returns its node, if it has one.
 pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>> {
@@ -48,7 +43,7 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     identity::check(settings)?;
     access::check(settings)?;
     encryption::check(settings)?;
-    sampan_ops::backup::schedule::parse(settings)?;
+    sampan_backup::schedule::parse(settings)?;
     if settings.backups.s3.is_enabled {
         sampan_volumes_backup::repository::Repository::of_s3_options(&settings.backups.s3)?;
     }
@@ -194,7 +189,7 @@ pub(crate) fn has_port(settings: &Settings) -> anyhow::Result<()> {
             Ok(_) => false,
             Err(error) => error.kind() == ErrorKind::AddrInUse,
         };
-        if taken && !data_dir::listens(&settings.data_dir, port) {
+        if taken && !sampan_data_dir::listens(&settings.data_dir, port) {
             anyhow::bail!(
                 "option --https-listen-port={port}: something else listens on {}; choose another port",
                 SocketAddr::new(*address, port)

@@ -72,12 +72,13 @@ fn mount_units() -> String {
 /// The unit's stop command. Stopping the unit by hand leaves the containers alone.
 pub fn main() -> ExitCode {
     let data_dir = std::env::var_os(DATA_DIR).map(PathBuf::from);
-    let Some(data_dir) = data_dir.or_else(sampan_ops::uninstall::installed_data_dir) else {
+    let Some(data_dir) = data_dir.or_else(sampan_installer::data_location::installed_data_dir)
+    else {
         return ExitCode::FAILURE;
     };
     crate::logging::init(false);
     if crate::process::is_openrc_stopping() || crate::process::is_systemd_stopping() {
-        sampan_ops::uninstall::end_containers(&data_dir);
+        sampan_uninstall::end_containers(&data_dir);
     }
     ExitCode::SUCCESS
 }

@@ -31,3 +31,6 @@ pub const VOLUME_WORK_DIRECTORY: &str = ".sampan-backup";
 pub const VOLUME_REPLACED_DIRECTORY: &str = "replaced";
 /// In the agent directory: the directories that have held volumes, one on each line.
 pub const VOLUME_ROOTS_FILE: &str = "volume-roots";
+
+/// Whether the component of this name is disabled on this machine. The daemon's component table knows.
+pub type IsDisabled<'a> = &'a (dyn Fn(&str) -> bool + Sync);

@@ -1,10 +1,12 @@
 //! A wall clock that tests can control, and the steps of the real one, which ordinary timers do not notice.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::time::{
@@ -14,6 +16,8 @@ use rustix::time::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
+
+use crate::disk;
 
 /// Real by default; a manual clock stands still until it is advanced.
 #[derive(Debug, Clone, Default)]
@@ -212,6 +216,13 @@ pub async fn wall_clock_reaches(deadline: SystemTime) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
+}
+
+pub fn local_zone() -> TimeZone {
+    // Not `TimeZone::system`, which would hold an index of all zones in memory.
+    let zone = disk::read(Path::new("/etc/localtime")).ok().flatten();
+    let zone = zone.and_then(|data| TimeZone::tzif("local", &data).ok());
+    zone.unwrap_or(TimeZone::UTC)
 }
 
 #[cfg(test)]

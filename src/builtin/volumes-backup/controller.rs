@@ -10,7 +10,6 @@ mod timeouts;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -19,24 +18,19 @@ use sampan_api::cron::Schedule;
 use sampan_client::nodes::{self, is_ready};
 use sampan_client::runtime::Plan;
 use sampan_client::warnings::Warnings;
-use sampan_client::{Client, Error, ListParams, Lister, Reconcile, Reconciler, Recorder};
+use sampan_client::{Client, Error, ListParams, Reconcile, Reconciler, Recorder};
 use sampan_config::Settings;
-use sampan_kubelet::volumes::path_hold;
-use sampan_ops::data_dir::RECOVERY_FILE;
-use sampan_types::backup::{
-    NAME, Policy, RECOVER_IN_USE, RECOVER_LATEST as LATEST, SET_UP, Status,
-};
+use sampan_data_dir::RECOVERY_FILE;
+use sampan_types::backup::{NAME, RECOVER_LATEST as LATEST, SET_UP};
 use sampan_types::keys;
 use sampan_util::clock::STEPS;
-use sampan_util::{Backoff, Shutdown, disk};
+use sampan_util::disk;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::metrics::Metrics;
 use super::schedule::{Calendar, Frequency, Uploads};
-use super::task::{self, Action, Outcome, Task};
-use super::{Volume, annotate, group_of, names, outage, record};
-use crate::plan::restore;
+use super::{Volume, annotate, task};
 use crate::repository::cluster::{ClusterBackup, Recovery};
 use crate::repository::config::Config;
 use crate::repository::{NAMESPACE, lineage, setup};
@@ -68,7 +62,7 @@ pub async fn run(
     let mut controller = Controller {
         planner: Planner::new(Calendar {
             schedule,
-            zone: sampan_ops::backup::schedule::local_zone(),
+            zone: sampan_util::clock::local_zone(),
         }),
         jobs: [false, true].map(|is_offsite| jobs::Jobs::new(Arc::clone(&server), is_offsite)),
         started: Instant::now(),

@@ -269,7 +269,7 @@ impl Directory {
     /// A new name in `replaced`.
     fn aside(&self) -> PathBuf {
         let name = &self.name;
-        let time = sampan_ops::backup::timestamp(Timestamp::now());
+        let time = sampan_data_dir::replaced::timestamp(Timestamp::now());
         self.path.with_file_name(REPLACED).join(format!(
             "{name:.MAX_NAME_CHARS$}-{time}-{:04x}",
             rand::random::<u16>()
@@ -455,7 +455,7 @@ fn dig_holes(entry: &Entry, copier: &mut Copier, depth: usize) -> io::Result<()>
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use sampan_ops::backup::Scratch;
+    use sampan_data_dir::Scratch;
 
     #[test]
     fn a_path_stays_inside_its_volume() {

@@ -32,7 +32,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, Pod};
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, optional};
-use sampan_ops::data_dir::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
 use sampan_types::backup::Status;
 use sampan_types::inventory::DirectoryPosition;
 use sampan_types::keys::{self, BACKUP_STATUS};

@@ -28,7 +28,7 @@ use sampan_util::Shutdown;
 
 use crate::fetch::Directory;
 use crate::repository::control::Control;
-use crate::repository::restic::{self, Restic};
+use crate::repository::restic::Restic;
 use crate::repository::{Repository, blocking, lock};
 use crate::task::{Action, Extent, Outcome, Task};
 use crate::{Volume, freezer};
@@ -110,7 +110,7 @@ impl Worker {
             let agent_dir = self.settings.agent_dir();
             let path = path.clone();
             sampan_util::task::spawn_blocking(move || {
-                sampan_ops::replaced::record(&agent_dir, &path)
+                sampan_data_dir::replaced::record(&agent_dir, &path)
             })
             .await?;
         }
@@ -233,7 +233,7 @@ impl TaskRun<'_> {
         if self.is_background {
             restic.lock_timeout = BACKGROUND_LOCK_TIMEOUT;
         }
-        let install = self.install_restic;
+        let install = self.worker.install_restic;
         blocking(move || install(&restic.data_dir).map(|()| restic)).await
     }
 }

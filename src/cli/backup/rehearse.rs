@@ -90,7 +90,7 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
     report(
         CLUSTER,
         cluster::download(&restic, &all, at, &parent).and_then(|download| {
-            describe(&sampan_ops::backup::rehearse(
+            describe(&sampan_backup::rehearse(
                 &download.file,
                 Some(&restic.repository.password),
                 &parent,

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use sampan_backup::Capture;
 use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_duration::Syntax;
-use sampan_ops::backup::Capture;
 use sampan_types::backup::{ClusterJob, Policy};
 use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::operator::Operator;
@@ -378,7 +378,7 @@ pub(super) async fn maintain(
 pub(super) async fn address(settings: &Settings) -> Option<String> {
     let load = async {
         anyhow::ensure!(
-            sampan_ops::check::stopped(settings).is_none(),
+            sampan_check::stopped(settings).is_none(),
             "the server is not running"
         );
         anyhow::Ok(Config::load(&client(settings)?).await?)

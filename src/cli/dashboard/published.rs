@@ -152,7 +152,7 @@ async fn enable(client: &Client, settings: &Settings, matches: &ArgMatches) -> a
 /// The private subnets of the node's addresses and of the default route.
 fn own_subnets(settings: &Settings) -> anyhow::Result<Vec<IpNet>> {
     let mut own = settings.node_ips.clone();
-    own.extend(sampan_ops::host_facts::node_address());
+    own.extend(sampan_network::host_facts::node_address());
     let addresses = sampan_netlink::route::Connection::open()?.addresses()?;
     let subnets = addresses.iter().map(|one| one.network);
     let subnets =

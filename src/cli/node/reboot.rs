@@ -7,7 +7,7 @@ use clap::{Arg, ArgGroup, ArgMatches, Command};
 use jiff::civil::Time;
 use sampan_client::{Client, crd};
 use sampan_duration::Syntax;
-use sampan_ops::reboot::command::{self, Request};
+use sampan_reboot::command::{self, Request};
 use sampan_types::reboot::RebootPlan;
 use sampan_types::reboot::window::{DAYS, Window};
 
@@ -103,7 +103,7 @@ pub(super) async fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         names: names.map(|name| name.to_ascii_lowercase()).collect(),
         if_needed: matches.get_flag(IF_NEEDED),
         timeout_seconds: *matches.get_one(TIMEOUT).context("no timeout")?,
-        own: sampan_ops::check::node_name(&settings),
+        own: sampan_data_dir::stored_node_name(&settings),
     };
     let members = crate::member::list(&transport).await?;
     let id = request.start(&client, &members).await?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use sampan_api::meta::{items, text};
+use sampan_backup::{Restore, running_peers};
 use sampan_config::Settings;
-use sampan_ops::backup::{Restore, running_peers};
 use serde_json::Value;
 
 use crate::backup::relative;
@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RECENT: SignedDuration = SignedDuration::from_hours(24);
 
 pub(super) fn warn(settings: &Settings, restore: &Restore, last_write: Option<Timestamp>) {
-    let own = sampan_ops::host_facts::addresses().unwrap_or_default();
+    let own = sampan_network::host_facts::addresses().unwrap_or_default();
     let endpoints = restore
         .objects(&|key| key == API_ENDPOINTS)
         .unwrap_or_default();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use sampan_ops::backup::Restore;
+use sampan_backup::Restore;
 
 use crate::confirm;
 

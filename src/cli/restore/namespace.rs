@@ -87,7 +87,7 @@ fn read(
     file: &Path,
     passphrase: Option<&str>,
 ) -> anyhow::Result<Option<SavedNamespace>> {
-    let stored = sampan_ops::backup::objects(file, passphrase, &scratch_parent(), &|key| {
+    let stored = sampan_backup::objects(file, passphrase, &scratch_parent(), &|key| {
         SavedNamespace::may_hold(name, key)
     })?;
     Ok(SavedNamespace::of(name, stored))

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use sampan_backup::Restore;
 use sampan_config::Settings;
-use sampan_ops::backup::Restore;
 use sampan_volumes_backup::operator::stale;
 use sampan_volumes_backup::operator::trial::{SavedClaim, saved_claims};
 
@@ -24,7 +24,10 @@ impl<'a> StaleCheck<'a> {
         let remote = request
             .remote
             .filter(|remote| remote.at.is_none() && !request.is_trial)?;
-        let claims = saved_claims(restore, Some(&remote.restic.repository.address));
+        let claims = saved_claims(
+            &|prefix| restore.objects(&|key| key.starts_with(prefix)),
+            Some(&remote.restic.repository.address),
+        );
         Some(Self {
             remote,
             claims: claims.inspect_err(warn).ok()?,
@@ -38,7 +41,7 @@ impl<'a> StaleCheck<'a> {
             data_dir: data_dir.to_owned(),
             ..settings.clone()
         };
-        let node = sampan_ops::data_dir::stored_node_name(&settings).unwrap_or(self.taker);
+        let node = sampan_data_dir::stored_node_name(&settings).unwrap_or(self.taker);
         let lineage = &self.remote.download.snapshot.cluster;
         let report = |line| print::warn(format_args!("sampan: {line}"));
         if let Err(error) =

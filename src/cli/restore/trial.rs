@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use sampan_ops::backup::Restore;
-use sampan_ops::trial::{self, TrialClaim, TrialRecord, WAY_OUT};
+use sampan_backup::Restore;
+use sampan_backup::trial::{self, TrialClaim, TrialRecord, WAY_OUT};
 use sampan_types::backup::TrialResult;
 use sampan_volumes_backup::operator::trial::{self as volumes, SavedClaim, VolumeTrial};
 
@@ -65,7 +65,10 @@ impl Trial {
             }
         };
         let address = remote.map(|remote| remote.restic.repository.address.as_str());
-        let claims = volumes::saved_claims(restore, address)?;
+        let claims = volumes::saved_claims(
+            &|prefix| restore.objects(&|key| key.starts_with(prefix)),
+            address,
+        )?;
         let entries = claims.iter().map(|claim| TrialClaim {
             claim: claim.name.clone(),
             result: result.clone(),

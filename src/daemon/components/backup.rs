@@ -22,7 +22,7 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
         let (settings, store) = (host.settings.clone(), host.plane.datastore.store());
         async move {
             tokio::select! {
-                failed = sampan_ops::backup::schedule::run(settings, store) => failed,
+                failed = sampan_backup::schedule::run(settings, store) => failed,
                 () = stop.wait() => Ok(()),
             }
         }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use sampan_check::{ProbeSchedule, Report, Severity};
 use sampan_client::{Informers, ListParams, Lister};
 use sampan_diagnose::disk::largest_paths;
 use sampan_network::condition::{self, Condition};
-use sampan_ops::check::{self, ProbeSchedule, Report, Severity};
-use sampan_ops::reboot::{self, worker::Worker};
+use sampan_reboot::worker::Worker;
 use sampan_util::clock::STEPS;
 use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
@@ -104,17 +104,17 @@ async fn keep_checking(
             node.settings.clone(),
             schedule.refresh(&node.settings, &is_disabled).await,
         );
-        let run = move || check::run(&settings, &is_disabled, &probes, Some(largest_paths));
+        let run = move || sampan_check::run(&settings, &is_disabled, &probes, Some(largest_paths));
         let mut report = task::spawn_blocking(run).await?;
         report.findings.extend(uplink::allowance_findings(node));
         let own = nodes.get(None, &node.identity.name);
         report
             .findings
-            .extend(own.and_then(|own| reboot::order::finding(&own)));
+            .extend(own.and_then(|own| sampan_check::failed_reboot(&own)));
         log_new_findings(&reports.borrow(), &report);
         reports.send_replace(report);
         reached.send_replace(schedule.reached_remote_nodes().join(" "));
-        match task::spawn_blocking(reboot::host::pending_reboot).await? {
+        match task::spawn_blocking(sampan_reboot::host::pending_reboot).await? {
             Ok(why) => drop(pending_reboot.send_replace(why.unwrap_or_default())),
             Err(error) => tracing::debug!(%error, "cannot check for a pending reboot"),
         }
@@ -160,7 +160,7 @@ fn condition_of(report: &Report) -> Condition {
 fn reboot_condition(why: &str) -> Condition {
     let status = !why.is_empty();
     Condition {
-        kind: reboot::host::CONDITION,
+        kind: sampan_reboot::host::CONDITION,
         status,
         reason: if status { "SystemUpdated" } else { "UpToDate" },
         message: why.to_owned(),

@@ -66,9 +66,7 @@ impl Disabled {
     /// What is disabled on this machine, by its own options or by the server that it is or has joined. For commands that inspect a
     /// node: options that the node would refuse disable nothing.
     pub fn in_effect(settings: &Settings) -> Self {
-        let cache = settings
-            .agent_dir()
-            .join(sampan_ops::data_dir::CLUSTER_FILE);
+        let cache = settings.agent_dir().join(sampan_data_dir::CLUSTER_FILE);
         let read = sampan_cluster::info::read_cache;
         let cluster = read(&crate::controlplane::cluster_file(settings)).or_else(|| read(&cache));
         let by_server = cluster.map(|info| info.disabled).unwrap_or_default();

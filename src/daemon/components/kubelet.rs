@@ -97,7 +97,7 @@ fn announce(client: Client, settings: Settings) {
 pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     let given = &node.settings;
     let mut settings = Settings::new(&node.identity.name, given.agent_dir());
-    settings.recovery_file = Some(given.server_dir().join(sampan_ops::data_dir::RECOVERY_FILE));
+    settings.recovery_file = Some(given.server_dir().join(sampan_data_dir::RECOVERY_FILE));
     settings.node_ips = node.identity.ips.clone();
     settings.is_node_ip_given = !given.node_ips.is_empty();
     settings.external_ips = given.node_external_ips.clone();
@@ -118,8 +118,7 @@ pub(super) fn settings(node: &NodeHost) -> anyhow::Result<Settings> {
     settings.pause_image = given.pause_image.clone();
     settings.is_runtime_managed = given.container_runtime_endpoint.is_none();
     settings.pause_confines_itself = settings.pause_image.is_none() && settings.is_runtime_managed;
-    let is_default =
-        given.data_dir == std::path::Path::new(sampan_ops::uninstall::DEFAULT_DATA_DIR);
+    let is_default = given.data_dir == std::path::Path::new(sampan_uninstall::DEFAULT_DATA_DIR);
     settings.root_dir = is_default.then(|| "/var/lib/kubelet".into());
     sampan_kubelet::arguments::apply(&mut settings, &given.kubelet_args)?;
     settings.offline_cache = node.has_offline_cache();

@@ -1,7 +1,7 @@
 //! Applies `<data-dir>/server/manifests`. Every server has a directory of its own.
 
 use sampan_addons::manifests;
-use sampan_ops::host_facts;
+use sampan_network::host_facts;
 
 use super::{Cleanup, Component, Context, Disable, Instance, Role, addon};
 use crate::server::ServerHost;

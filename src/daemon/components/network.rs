@@ -7,12 +7,11 @@ use anyhow::Context as _;
 use sampan_client::Informers;
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::ListPodSandboxRequest;
-use sampan_network::Network;
 use sampan_network::apply::Links;
 use sampan_network::key::PrivateKey;
 use sampan_network::overlay::Backend;
 use sampan_network::settings::Settings;
-use sampan_ops::host_facts;
+use sampan_network::{Network, host_facts};
 use sampan_util::task;
 
 use super::{

@@ -7,7 +7,7 @@ use sampan_client::Client;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
 use sampan_diagnose::problems::{CLUSTER_RULES, KUBE_SYSTEM_RULES, NODE_LEASE_RULES};
-use sampan_ops::reboot::controller::{self, Server};
+use sampan_reboot::controller::{self, Server};
 
 use super::{Component, Context, Disable, Grant, Identity, Instance, Role, addon, joined};
 use crate::problems;

@@ -126,7 +126,7 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
 }
 
 fn is_installed(data_dir: &std::path::Path) -> bool {
-    sampan_ops::uninstall::installed_data_dir().as_deref() == Some(data_dir)
+    sampan_installer::data_location::installed_data_dir().as_deref() == Some(data_dir)
 }
 
 fn install_tools() -> Result<(), InstallError> {

@@ -15,13 +15,12 @@ use sampan_cri::runtime::v1::{StatusRequest, StatusResponse};
 use sampan_host::{Change, Journal};
 use sampan_kubelet::runtime::binaries::OTHER_RUNTIMES;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeHandle, RuntimeSettings};
-use sampan_util::Backoff;
-use sampan_util::disk;
+use sampan_uninstall::cni_results as results;
+use sampan_util::{Backoff, disk};
 use tokio::sync::{Mutex, MutexGuard, SetOnce};
 
 use super::{Component, Context, Disable, Identity, Instance, Role};
 use crate::agent::NodeHost;
-use sampan_ops::cni_results as results;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// CRI has no status events: the poll intervals for an external runtime, while it is not ready and once it is.

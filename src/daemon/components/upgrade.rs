@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use sampan_client::Client;
 use sampan_config::Settings;
-use sampan_ops::upgrade::order::{LEASE_NAMESPACE, Subject};
-use sampan_ops::upgrade::worker::Worker;
+use sampan_maintenance::subject::{LEASE_NAMESPACE, Subject};
+use sampan_upgrade::worker::Worker;
 
 use super::{Component, Context, Disable, Grant, Identity, Instance, Role};
 use crate::agent::NodeHost;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use sampan_check::{Finding, Severity};
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Informers, ListParams, Lister, Patch};
 use sampan_config::Settings;
-use sampan_ops::check::{Finding, Severity};
 use sampan_reasons::checks::{self, CheckResult};
 use sampan_types::keys;
 use sampan_util::Shutdown;

@@ -104,7 +104,7 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
         };
         let metrics = Arc::clone(&metrics);
         async move {
-            let schedule = sampan_ops::backup::schedule::parse(&server.settings)?;
+            let schedule = sampan_backup::schedule::parse(&server.settings)?;
             controller::run(api, Arc::new(server), schedule, metrics).await;
             Ok(())
         }

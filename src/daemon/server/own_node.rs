@@ -142,8 +142,8 @@ impl<'a> OwnNode<'a> {
 
     async fn may_start(&self) {
         let mut name = self.name.subscribe();
-        let has_run = sampan_ops::data_dir::stored_node_name(self.settings).as_ref()
-            == Some(&self.identity.name);
+        let has_run =
+            sampan_data_dir::stored_node_name(self.settings).as_ref() == Some(&self.identity.name);
         let checked = name
             .wait_for(|name| *name != NameState::Unchecked)
             .map(drop);

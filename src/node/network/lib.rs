@@ -18,6 +18,7 @@ pub mod cni;
 pub mod condition;
 pub mod docker;
 pub mod forwarding;
+pub mod host_facts;
 pub mod install;
 pub mod ipam;
 pub mod key;

@@ -242,6 +242,12 @@ pub fn refresh_aliases(role: Role, settings: &Settings) -> Result<(), Error> {
     }
 }
 
+/// The data directory of the installed service, if that is known. `data_disk::check` reports a record that is unusable.
+pub fn installed_data_dir() -> Option<PathBuf> {
+    let installed = DataLocation::read().ok()??;
+    Some(installed.directory)
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -156,7 +156,7 @@ impl Migration {
                 "{shown} is in k3s's data directory: choose another --data-dir"
             ));
         } else if sampan_installer::Manifest::read()?.is_some()
-            || sampan_ops::data_dir::is_running(&self.data_dir) == Some(true)
+            || sampan_data_dir::is_running(&self.data_dir) == Some(true)
         {
             self.report.block("Sampan is installed or runs on this machine: run `sampan uninstall` first, which keeps its data");
         } else if kind_of(&self.data_dir.join("server"))?.is_some()
@@ -374,7 +374,7 @@ impl Migration {
             .next()
             .copied();
         let port = self.settings.https_listen_port;
-        match given.or_else(sampan_ops::host_facts::node_address) {
+        match given.or_else(sampan_network::host_facts::node_address) {
             Some(address) => format!("https://{}", SocketAddr::new(address, port)),
             None => format!("https://THIS-MACHINE:{port}"),
         }
@@ -382,7 +382,7 @@ impl Migration {
 
     /// Does all that takes time or may fail, while k3s still runs.
     pub async fn stage(&mut self, say: &mut dyn FnMut(String)) -> Result<Staged, Error> {
-        let lock = sampan_ops::data_dir::lock(&self.data_dir);
+        let lock = sampan_data_dir::lock(&self.data_dir);
         let lock =
             lock.map_err(|error| Error::file("use", &self.data_dir)(std::io::Error::other(error)))?;
         if !self.settings.disable_agent && self.settings.container_runtime_endpoint.is_none() {
@@ -443,7 +443,7 @@ fn node_name(k3s: &Options, k3s_data_dir: &Path) -> Result<Option<String>, Error
     let given = k3s.get("node-name").map(str::to_lowercase);
     Ok(certified
         .or(given)
-        .or_else(|| sampan_ops::host_facts::node_name().ok()))
+        .or_else(|| sampan_network::host_facts::node_name().ok()))
 }
 
 /// A server directory that no server reads yet. Dropping it removes it, so that the migration can be run again.

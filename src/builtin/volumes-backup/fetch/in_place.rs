@@ -103,7 +103,7 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use sampan_ops::backup::Scratch;
+    use sampan_data_dir::Scratch;
 
     use super::*;
     use crate::DATA;

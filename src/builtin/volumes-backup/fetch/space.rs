@@ -57,7 +57,7 @@ impl Situation {
             disk::list(&volume.path).map_or(true, |all| all.iter().flatten().any(is_data));
         let claim = format!("_{}", snapshot.host.replace('/', "_"));
         let is_same_claim = snapshot.volume == volume.volume || volume.name.ends_with(&claim);
-        let node = sampan_ops::data_dir::stored_node_name(&settings);
+        let node = sampan_data_dir::stored_node_name(&settings);
 
         Self {
             is_nodes_disk: device(&settings.agent_dir())

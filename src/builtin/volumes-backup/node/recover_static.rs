@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::Settings;
 use sampan_types::backup::RECOVER_IN_USE;
-use sampan_types::keys::{self, RECOVER};
+use sampan_types::keys::RECOVER;
 use sampan_util::disk;
 
 use super::TaskRun;
@@ -154,7 +154,7 @@ fn fill(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use sampan_ops::backup::Scratch;
+    use sampan_data_dir::Scratch;
 
     use super::*;
 

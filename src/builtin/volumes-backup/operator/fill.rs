@@ -81,7 +81,7 @@ impl Operator {
             }
             // This removes only an empty directory, which would be listed as unclaimed data.
             let replaced = replaced.filter(|replaced| std::fs::remove_dir(replaced).is_err());
-            Ok(replaced.inspect(|path| sampan_ops::replaced::record(&agent_dir, path)))
+            Ok(replaced.inspect(|path| sampan_data_dir::replaced::record(&agent_dir, path)))
         }));
         loop {
             match tokio::time::timeout(POLL_INTERVAL * 5, &mut copy).await {

@@ -7,7 +7,6 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim};
 use sampan_client::ObjectKey;
-use sampan_ops::backup::Restore;
 use sampan_types::backup::{NAME, Status, TrialResult};
 use sampan_types::keys;
 use sampan_util::disk;
@@ -25,6 +24,9 @@ use crate::schedule::Frequency;
 use crate::task::Extent;
 use crate::{Volume, claim_name};
 
+/// Reads the objects of a cluster's backup whose keys begin with a prefix.
+pub type ReadObjects<'a> = &'a dyn Fn(&str) -> anyhow::Result<Vec<(String, serde_json::Value)>>;
+
 /// A claim of the backup that had a volume.
 pub struct SavedClaim {
     /// `NAMESPACE/NAME`.
@@ -36,15 +38,15 @@ pub struct SavedClaim {
 
 /// `repository` is the address of the one that the trial reads.
 pub fn saved_claims(
-    restore: &Restore,
+    read: ReadObjects<'_>,
     repository: Option<&str>,
 ) -> anyhow::Result<Vec<SavedClaim>> {
-    let mut volumes: Vec<PersistentVolume> = objects(restore, "/registry/core/persistentvolumes/")?;
-    if saved_repository(restore)?.as_deref() != repository {
+    let mut volumes: Vec<PersistentVolume> = objects(read, "/registry/core/persistentvolumes/")?;
+    if saved_repository(read)?.as_deref() != repository {
         volumes.iter_mut().for_each(forget_status);
     }
     let claims: Vec<PersistentVolumeClaim> =
-        objects(restore, "/registry/core/persistentvolumeclaims/")?;
+        objects(read, "/registry/core/persistentvolumeclaims/")?;
     let saved = claims.iter().filter_map(|claim| {
         let name = claim.spec.as_ref()?.volume_name.as_ref()?;
         let mut volumes = volumes.iter();
@@ -58,9 +60,9 @@ pub fn saved_claims(
     Ok(saved.collect())
 }
 
-fn saved_repository(restore: &Restore) -> anyhow::Result<Option<String>> {
+fn saved_repository(read: ReadObjects<'_>) -> anyhow::Result<Option<String>> {
     let prefix = format!("/registry/core/configmaps/{NAMESPACE}/{NAME}");
-    let maps: Vec<ConfigMap> = objects(restore, &prefix)?;
+    let maps: Vec<ConfigMap> = objects(read, &prefix)?;
     let config = maps
         .into_iter()
         .find(|map| map.metadata.name.as_deref() == Some(NAME));
@@ -79,8 +81,8 @@ fn forget_status(object: &mut PersistentVolume) {
     annotations.insert(keys::BACKUP_STATUS.to_owned(), json!(kept).to_string());
 }
 
-fn objects<K: DeserializeOwned>(restore: &Restore, prefix: &str) -> anyhow::Result<Vec<K>> {
-    let stored = restore.objects(&|key| key.starts_with(prefix))?;
+fn objects<K: DeserializeOwned>(read: ReadObjects<'_>, prefix: &str) -> anyhow::Result<Vec<K>> {
+    let stored = read(prefix)?;
     let parse =
         |(key, value)| serde_json::from_value(value).with_context(|| format!("cannot read {key}"));
     stored.into_iter().map(parse).collect()

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::Client;
-use sampan_ops::backup::Scratch;
+use sampan_data_dir::Scratch;
 use sampan_pki::files::create_private_dir;
 use sampan_types::backup::Consistency;
 use serde::{Deserialize, Serialize};

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::Namespace;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Patch};
 use sampan_config::Settings;
-use sampan_ops::data_dir::NEW_BRANCH_FILE;
-use sampan_types::keys::{self, BACKUP_BRANCH};
+use sampan_data_dir::NEW_BRANCH_FILE;
+use sampan_types::keys::BACKUP_BRANCH;
 use sampan_util::disk;
 use serde_json::json;
 

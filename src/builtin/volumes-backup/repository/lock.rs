@@ -267,7 +267,7 @@ fn holder_of(restic: &Restic, id: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use sampan_ops::backup::Scratch;
+    use sampan_data_dir::Scratch;
 
     use super::*;
 

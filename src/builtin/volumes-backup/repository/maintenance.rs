@@ -78,7 +78,7 @@ pub(super) fn expire(
     policy: &Policy,
     expired_volumes: &BTreeSet<&str>,
 ) -> anyhow::Result<()> {
-    let now = Timestamp::now().to_zoned(sampan_ops::backup::schedule::local_zone());
+    let now = Timestamp::now().to_zoned(sampan_util::clock::local_zone());
     let plan = retention::plan(
         all,
         policy,

@@ -275,7 +275,7 @@ pub(crate) async fn copy(client: &Client, first: Restic, policy: Policy) -> anyh
 
         let (cluster, now) = (
             &first.repository.cluster,
-            began.to_zoned(sampan_ops::backup::schedule::local_zone()),
+            began.to_zoned(sampan_util::clock::local_zone()),
         );
         let expired = retention::plan(&all, &policy, cluster, &BTreeSet::new(), &now).snapshots;
         let wanted = worth_copying(&all, cluster, &expired);

@@ -267,8 +267,7 @@ impl Restic {
     /// Also returns the file of CAs, which has to stay open while restic runs.
     fn command(&self, call: &Call<'_>) -> Result<(Command, Option<File>), Error> {
         let repository = &self.repository;
-        let program =
-            sampan_installer::programs::find("restic", None).ok_or(Error::NotInstalled)?;
+        let program = sampan_host::programs::find("restic", None).ok_or(Error::NotInstalled)?;
         let mut command = Command::new(program);
         command.env_clear().env("HOME", "/root");
         command.envs(

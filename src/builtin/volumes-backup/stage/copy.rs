@@ -207,7 +207,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::process::Command;
 
-    use sampan_ops::backup::Scratch;
+    use sampan_data_dir::Scratch;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::fs::XattrFlags;
-use sampan_ops::backup::Scratch;
+use sampan_data_dir::Scratch;
 
 use super::*;
 

@@ -173,7 +173,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::fs;
 
-    use sampan_ops::backup::Scratch;
+    use sampan_data_dir::Scratch;
     use serde_json::json;
 
     use super::*;

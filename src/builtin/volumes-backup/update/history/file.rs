@@ -118,7 +118,7 @@ pub(crate) fn remove_orphans(agent_dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use sampan_ops::backup::Scratch;
+    use sampan_data_dir::Scratch;
 
     use super::*;
 

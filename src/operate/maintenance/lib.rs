@@ -1,0 +1,6 @@
+//! What upgrades, reboots and CA rotations share: the health [`gate`], and the [`subject`] of an order.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+pub mod gate;
+pub mod members;
+pub mod subject;

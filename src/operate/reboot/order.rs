@@ -1,0 +1,89 @@
+//! What a run writes on a Node. Pure.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use sampan_client::ObjectKey;
+use sampan_client::nodes::{self, annotation};
+use sampan_client::runtime::{Action, Plan, WriteMode};
+use sampan_types::keys;
+use sampan_types::reboot::{Order, RebootPlan, Step};
+use serde_json::{Value, json};
+
+/// The longest timeout. The order, and so the delay, ends with the step.
+const EVICTION_DELAY: Duration = Duration::from_hours(2);
+
+/// For how long the Pods that were not drained wait for a node that reboots.
+pub fn eviction_delay(node: &Node) -> Option<Duration> {
+    (Order::on_node(node)?.step == Step::Rebooting).then_some(EVICTION_DELAY)
+}
+
+fn warning(plan: &RebootPlan, node: &str) -> Option<String> {
+    let failures = [
+        (
+            plan.window
+                .as_ref()
+                .and_then(|window| window.failure.as_ref()),
+            "The weekly window is off until you set it again with `sudo sampan node reboot-window`",
+        ),
+        (
+            plan.run.as_ref().and_then(|run| run.failure.as_ref()),
+            "Repeat `sudo sampan node reboot`, or dismiss this with its --cancel",
+        ),
+    ];
+    failures.into_iter().find_map(|(failure, advice)| {
+        let failure = failure.filter(|failure| failure.node == node)?;
+        Some(format!("{failure}. {advice}"))
+    })
+}
+
+/// The merge patch that brings a Node in line with the plan, unless it is already.
+pub(super) fn node_patch(plan: &RebootPlan, node: &Node) -> Option<Value> {
+    let name = nodes::name(node);
+    let current = |key: &str| annotation(&node.metadata, key).map(str::to_owned);
+    let run = plan.active_run().filter(|run| run.node() == Some(name));
+
+    let needs_cordon = run.is_some_and(|run| matches!(run.step, Step::Draining | Step::Rebooting));
+    let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+    let has_foreign_cordon = is_cordoned && current(keys::REBOOT_CORDON).is_none();
+    let unschedulable = needs_cordon || has_foreign_cordon;
+    let mark = (needs_cordon && !has_foreign_cordon).then(|| "true".to_owned());
+
+    let wanted = [
+        (keys::REBOOT, run.map(|run| Order::of_run(run).to_string())),
+        (keys::REBOOT_REPLY, run.and(current(keys::REBOOT_REPLY))),
+        (keys::REBOOT_CORDON, mark),
+        (keys::REBOOT_FAILURE, warning(plan, name)),
+    ];
+    if unschedulable == is_cordoned && wanted.iter().all(|(key, value)| current(key) == *value) {
+        return None;
+    }
+    Some(json!({
+        "metadata": {"resourceVersion": node.metadata.resource_version, "annotations": Value::from_iter(wanted)},
+        "spec": {"unschedulable": unschedulable.then_some(true)},
+    }))
+}
+
+/// Stores the plan unless a command has changed it since, and only then gives its orders.
+pub(super) fn writes(stored: &RebootPlan, plan: &RebootPlan, nodes: &[Arc<Node>]) -> Plan {
+    let mut writes = Plan::default();
+    if let Some(mut change) = sampan_client::json::difference(&json!(stored), &json!(plan)) {
+        change["metadata"] = json!({"resourceVersion": stored.metadata.resource_version});
+        writes.push(Action::write::<RebootPlan>(
+            &ObjectKey::of(&stored.metadata),
+            WriteMode::Put,
+            change,
+        ));
+    }
+    for node in nodes {
+        if let Some(patch) = node_patch(plan, node) {
+            writes.push(Action::write::<Node>(
+                &ObjectKey::of(&node.metadata),
+                WriteMode::Merge,
+                patch,
+            ));
+        }
+    }
+    writes
+}

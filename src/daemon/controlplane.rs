@@ -623,6 +623,7 @@ impl Front {
         };
         let authorities = ca_rotation::of_server(settings, member, Arc::new(reload))?;
         let client = Client::new(self.server.transport(setup_user()));
+        let activity = sampan_maintenance::witness::Source::Server(client.clone());
         let shared = member.map(|member| Arc::clone(&member.store));
         let admission = Admission {
             client: Client::new(self.server.transport(setup_user())),
@@ -683,6 +684,7 @@ impl Front {
                 Arc::clone(&member.store),
                 Some(Arc::clone(given.rotation)),
                 authorities,
+                activity,
             );
             member
                 .network

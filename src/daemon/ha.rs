@@ -16,6 +16,7 @@ use sampan_cluster::ca_rotation::server::ServerRotation;
 use sampan_cluster::ha::peer::{Handler, Service};
 use sampan_cluster::ha::record::Record;
 use sampan_cluster::ha::store::MemberStore;
+use sampan_maintenance::witness;
 use sampan_net::health::Check;
 use sampan_store::raft::{MemberId, MemberStatus, RaftStore};
 use sampan_store::{Error, Role, Store as _, Term};
@@ -43,12 +44,18 @@ pub(crate) fn peer_handler(
     store: Arc<MemberStore>,
     rotation: Option<Arc<Rotation>>,
     authorities: Arc<ServerRotation>,
+    activity: witness::Source,
 ) -> Handler {
     Arc::new(move |service, from, request| {
         let (store, rotation) = (Arc::clone(&store), rotation.clone());
         let authorities = Arc::clone(&authorities);
+        let activity = activity.clone();
         Box::pin(async move {
             match service {
+                Service::Maintenance => {
+                    let own = activity.read().await.map_err(|error| error.to_string())?;
+                    Ok(serde_json::json!(own).to_string().into())
+                }
                 Service::Raft => (store.raft().ok_or("this server is on etcd")?)
                     .handle(from, request)
                     .await

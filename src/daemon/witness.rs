@@ -13,6 +13,7 @@ use sampan_cluster::ha::store::MemberStore;
 use sampan_cluster::ha::{members, record};
 use sampan_config::Settings;
 use sampan_data_dir::MOVE_ASIDE;
+use sampan_maintenance::witness;
 use sampan_net::health::{CheckScope, Health};
 use sampan_net::server::HTTP_PROTOCOLS;
 use sampan_net::{Peer, ServerIdentity, routes};
@@ -76,7 +77,14 @@ pub(crate) async fn run(settings: Settings, shutdown: Shutdown) -> anyhow::Resul
     let routes = router(&store, member.network.clone());
     let mut server = sampan_net::Server::new(Arc::new(routes), Some(tls));
     let authorities = crate::ca_rotation::of_server(&settings, Some(member), Arc::new(|| Ok(())))?;
-    let handler = ha::peer_handler(Arc::clone(&store), None, authorities);
+    let handler = ha::peer_handler(
+        Arc::clone(&store),
+        None,
+        authorities,
+        witness::Source::Witness {
+            data_dir: settings.data_dir.clone(),
+        },
+    );
     member.network.serve(&mut server, handler, closed.clone());
     store
         .start(Arc::new(NoSink))
@@ -111,6 +119,12 @@ fn router(store: &Arc<MemberStore>, network: PeerNetwork) -> Router {
         None => Ok(()),
     };
     health.add("raft", CheckScope::ReadyOnly, Arc::new(is_voting));
+    let peers = (Arc::clone(store), network.clone());
+    let activity = move || async move {
+        leaders_activity(&peers.0, &peers.1)
+            .await
+            .ok_or(StatusCode::BAD_GATEWAY)
+    };
     let authenticate = move |request: Request, next: Next| {
         let peer = request.extensions().get::<Arc<Peer>>();
         let leaf = peer.and_then(|peer| peer.certificates.first());
@@ -123,7 +137,16 @@ fn router(store: &Arc<MemberStore>, network: PeerNetwork) -> Router {
         }
     };
     members::router(Some(Arc::clone(store)))
+        .route(witness::PATH, axum::routing::get(activity))
         .route_layer(middleware::from_fn(authenticate))
         .merge(health.router())
         .fallback(async || routes::text(StatusCode::SERVICE_UNAVAILABLE, NO_API))
+}
+
+async fn leaders_activity(store: &MemberStore, network: &PeerNetwork) -> Option<Vec<u8>> {
+    let members = store.members();
+    let leader = members
+        .iter()
+        .find(|member| member.is_leader && !member.server.is_witness)?;
+    serde_json::to_vec(&witness::ask(network, leader).await.ok()?).ok()
 }

@@ -7,13 +7,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_types::keys;
 use serde_json::json;
 
 use crate::{Error, ListParams, ObjectKey, Patch, Reconciler};
 
 pub use sampan_types::annotation;
+
+const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// Without a report the leader does not write the node's EndpointSlices; an older version writes them itself.
 pub fn publishes_own_dns(node: &Node) -> bool {
@@ -130,4 +131,9 @@ pub fn name(node: &Node) -> &str {
 
 pub fn boot_id(node: &Node) -> Option<&String> {
     Some(&node.status.as_ref()?.node_info.as_ref()?.boot_id)
+}
+
+pub fn is_server(node: &Node) -> bool {
+    let labels = node.metadata.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key(SERVER_LABEL))
 }

@@ -8,14 +8,11 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::link::{self, Link};
 use sampan_api::site::{self, Location};
-use sampan_types::keys;
 
 use crate::nodes;
 
 pub use endpoints::{LocalNodes, cut_off_endpoints};
 pub use sampan_api::site::Relation;
-
-const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 fn label<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
     node.metadata.labels.as_ref()?.get(key).map(String::as_str)
@@ -42,8 +39,10 @@ pub fn relation(first: &Node, second: &Node) -> Relation {
 
 /// Whether the node is known to reach every server through an uplink, with or without `--link`.
 pub fn is_behind_uplink(node: &Node, all: &[Arc<Node>]) -> bool {
-    let is_server = |other: &&Arc<Node>| label(other, SERVER_LABEL).is_some();
-    let mut servers = all.iter().filter(is_server).peekable();
+    let mut servers = all
+        .iter()
+        .filter(|other| nodes::is_server(other))
+        .peekable();
     let has_servers = servers.peek().is_some();
     let is_apart = servers.all(|server| relation(node, server) == Relation::Different);
     is_remote(node) || (has_servers && is_apart)

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, ListParams};
 use sampan_cluster::ca_rotation::{PATH, ServerReport, pending_nodes, pending_servers};
 use sampan_config::Settings;
+use sampan_maintenance::rules::{Observed, Work, may_start};
 use sampan_pki::files::{self, PRIVATE};
 use sampan_pki::rotation::{CustomKeys, Phase, REQUEST_FILE, Rotation};
 
@@ -180,15 +181,19 @@ impl Driver<'_> {
             print::say(format_args!("continuing the rotation {}", own.stage.id));
             return Ok(own);
         }
-        if let Some((_, name)) = furthest.filter(|(stage, _)| stage.phase != Phase::Done) {
-            bail!("a rotation is under way that this server has missed: continue it on {name}");
-        }
-        let outdated = servers.iter().filter(|one| one.is_outdated);
-        let outdated = Vec::from_iter(outdated.map(|one| one.name.as_str())).join(", ");
-        ensure!(
-            outdated.is_empty(),
-            "these servers run a release that cannot rotate CAs: {outdated}. Upgrade them first; nothing was changed"
-        );
+        let outdated = servers.iter().filter(|server| server.is_outdated);
+        let seen = Observed {
+            rotating_server: furthest
+                .filter(|(stage, _)| stage.phase != Phase::Done)
+                .map(|(_, name)| name.as_str()),
+            outdated_servers: &Vec::from_iter(outdated.map(|server| server.name.as_str())),
+            ..Observed::default()
+        };
+        may_start(
+            Work::CaRotation,
+            &sampan_backup::Sources::of(self.settings).server,
+            &seen,
+        )?;
         let last = stages().map(|(stage, _)| stage.generation).max();
         let generation = last.unwrap_or(0).saturating_add(1);
         let now = sampan_util::clock::plausible_now();

@@ -7,6 +7,7 @@ use sampan_client::Client;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
 use sampan_diagnose::problems::{CLUSTER_RULES, KUBE_SYSTEM_RULES, NODE_LEASE_RULES};
+use sampan_maintenance::witness;
 use sampan_reboot::controller::{self, Server};
 
 use super::{Component, Context, Disable, Grant, Identity, Instance, Role, addon, joined};
@@ -68,6 +69,21 @@ impl Server for ThisServer {
         let member = self.host.plane.datastore.member();
         let store = member.map(|member| Arc::clone(&member.store));
         problems::member_list(store).await.members
+    }
+
+    /// A witness that does not respond is missing from the quorum, which is checked anyway.
+    async fn upgrading_witness(&self) -> Option<String> {
+        let own = self.host.plane.datastore.member()?;
+        for member in own.store.members() {
+            if member.server.is_witness
+                && witness::ask(&own.network, &member)
+                    .await
+                    .is_ok_and(|activity| activity.is_upgrading)
+            {
+                return Some(member.server.name);
+            }
+        }
+        None
     }
 
     async fn etcd_voters(&self) -> Result<Vec<EtcdVoter>, sampan_store::Error> {

@@ -14,12 +14,12 @@ use sampan_client::nodes::{self, is_ready};
 use sampan_client::{Client, Error, ListParams, Patch, Resource, Waiter};
 use sampan_cluster::ha::members::MemberView;
 use sampan_installer::signature::Version;
+use sampan_maintenance::rules::{Observed, Work, may_start};
 use sampan_types::reboot::window::Window;
 use sampan_types::reboot::{RebootPlan, Run};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::cluster::quorum_obstacle;
 use super::host;
 
 const READER_ROLE: &str = "sampan:reboot-plan-reader";
@@ -96,9 +96,12 @@ impl Request {
             run.log.push(format!("{name} is left out: it {why}"));
         }
         ensure!(!run.queue.is_empty(), "no node can be rebooted");
-        let mut certain = run.queue.iter().filter(|_| !self.if_needed);
-        if let Some(obstacle) = certain.find_map(|name| quorum_obstacle(members, name)) {
-            bail!(obstacle);
+        let seen = Observed {
+            members,
+            ..Observed::default()
+        };
+        for name in run.queue.iter().filter(|_| !self.if_needed) {
+            may_start(Work::Reboot, name, &seen)?;
         }
 
         // A bad kernel does the least harm on an agent, a late leader hands over only once, and the command ends with its machine.
@@ -120,22 +123,17 @@ impl Request {
         let run = self.plan(&nodes, members).context("nothing was done")?;
         define(client).await?;
         update(client, |plan| {
-            refuse_during_run(plan)?;
+            let seen = Observed {
+                rebooting: plan.active_run().and_then(Run::node),
+                ..Observed::default()
+            };
+            may_start(Work::Reboot, run.node().unwrap_or_default(), &seen)?;
             plan.run = Some(run.clone());
             Ok(())
         })
         .await?;
         Ok(run.id)
     }
-}
-
-pub(crate) fn refuse_during_run(plan: &RebootPlan) -> anyhow::Result<()> {
-    if let Some(node) = plan.active_run().and_then(Run::node) {
-        bail!(
-            "nothing was done: {node} is being rebooted; see `sampan status`, or run `sampan node reboot --cancel`"
-        );
-    }
-    Ok(())
 }
 
 /// Reports a run's progress until it has ended.
@@ -268,12 +266,6 @@ pub async fn status(client: &Client) -> Vec<String> {
 
 /// Creates the CRD. No default role but `cluster-admin` may write the plan; nodes read it to verify their orders.
 async fn define(client: &Client) -> Result<(), Error> {
-    let definition = json!({"spec": {
-        "group": RebootPlan::GROUP,
-        "scope": "Cluster",
-        "names": {"kind": RebootPlan::KIND, "plural": RebootPlan::URL_PATH_SEGMENT},
-        "versions": [{"name": RebootPlan::VERSION, "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
-    }});
     let rule = json!({"verbs": ["get"], "apiGroups": [RebootPlan::GROUP], "resources": [RebootPlan::URL_PATH_SEGMENT]});
     let binding = json!({
         "roleRef": {"apiGroup": ClusterRole::GROUP, "kind": ClusterRole::KIND, "name": READER_ROLE},

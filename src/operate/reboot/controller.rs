@@ -6,10 +6,8 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use k8s_openapi::jiff::Timestamp;
 use sampan_client::{
-    Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder, crd, nodes, pod,
-    site,
+    Client, Error, ListParams, ObjectKey, Reconcile, Reconciler, Recorder, crd, nodes, pod, site,
 };
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
@@ -34,6 +32,7 @@ pub trait Server: Send + Sync {
 
     fn members(&self) -> impl Future<Output = Vec<MemberView>> + Send;
 
+    fn upgrading_witness(&self) -> impl Future<Output = Option<String>> + Send;
     fn etcd_voters(
         &self,
     ) -> impl Future<Output = Result<Vec<EtcdVoter>, sampan_store::Error>> + Send;
@@ -163,6 +162,7 @@ impl<S: Server> Controller<S> {
             budgets: client.list(None, &all).await?,
             volumes: client.list(None, &all).await?,
             replicated: crd::list::<ReplicatedVolume>(client).await?,
+            upgrading_witness: self.server.upgrading_witness().await,
             members: self.server.members().await,
         })
     }

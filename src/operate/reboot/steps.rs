@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::{self, is_ready};
 use sampan_client::pod;
-use sampan_types::reboot::{Failure, Order, RebootPlan, Reply, Run, Step};
+use sampan_maintenance::rules::Obstacle;
+use sampan_types::reboot::{Order, Reply, Run, Step};
 
 use super::cluster::Cluster;
 
@@ -64,7 +65,9 @@ pub(super) fn judge<'a>(run: &Run, cluster: &'a Cluster) -> Verdict<'a> {
         (_, Some(Reply::Passed | Reply::BackingUp)) if !is_ready(node) => wait("it is not Ready"),
         (Step::Checking | Step::Rebooting, Some(Reply::Passed)) => Verdict::Proceed,
         (_, Some(Reply::BackingUp)) => Verdict::WaitForBackup,
-        (_, Some(Reply::Passed)) if cluster.is_busy(name) => Verdict::WaitForBackup,
+        (_, Some(Reply::Passed)) if cluster.may_reboot(name) == Err(Obstacle::Backup) => {
+            Verdict::WaitForBackup
+        }
         (Step::Waiting, Some(Reply::Passed)) => unless(cluster.obstacle(name)),
         (Step::Draining, Some(Reply::Passed)) => {
             match (cluster.obstacle(name), cluster.next_evictions(run)) {
@@ -134,7 +137,7 @@ impl Timers {
             Verdict::Recalled => run.abandon("cancelled"),
             Verdict::WaitForBackup => {
                 self.waiting_since = None;
-                run.obstacle = Some("a backup or a restore is running".to_owned());
+                run.obstacle = Some(Obstacle::Backup.to_string());
             }
             Verdict::WaitForAcceptance if waited < ACCEPTANCE_TIMEOUT => {}
             Verdict::WaitForAcceptance => return Err("it has not taken its order".to_owned()),

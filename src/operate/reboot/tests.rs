@@ -7,14 +7,13 @@ use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::tz::TimeZone;
 use sampan_client::testing::FakeServer;
 use sampan_client::{Patch, Reconciler, Recorder};
-use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
 use sampan_types::keys;
 use sampan_types::reboot::{RebootPlan, Run, Step};
 use sampan_types::replicated::{Health, Phase, ReplicatedVolume};
 use serde_json::{Value, from_value, json};
 
-use super::cluster::{Cluster, quorum_obstacle};
+use super::cluster::Cluster;
 use super::steps::{Verdict, judge};
 use super::{host, order};
 
@@ -66,33 +65,6 @@ fn obstacle(cluster: &Cluster) -> String {
 #[test]
 fn version_1_is_read_and_written() {
     assert_eq!(json!(plan()), VERSION_1.parse::<Value>().unwrap());
-}
-
-#[test]
-fn only_a_sole_server_may_take_the_quorum_with_it() {
-    // Upper case is up.
-    for (servers, may_reboot) in [
-        ("", true),
-        ("A", true),
-        ("AB", false),
-        ("ABC", true),
-        ("ABc", false),
-        ("ABCDe", true),
-    ] {
-        let members = Vec::from_iter(servers.chars().map(|letter| MemberView {
-            name: letter.to_lowercase().to_string(),
-            voter: true,
-            responsive: Some(letter.is_uppercase()),
-            lag: Some(0),
-            ..MemberView::default()
-        }));
-        assert_eq!(
-            quorum_obstacle(&members, "a").is_none(),
-            may_reboot,
-            "{servers}"
-        );
-        assert_eq!(quorum_obstacle(&members, "agent"), None);
-    }
 }
 
 #[test]
@@ -162,7 +134,7 @@ fn a_last_copy_and_a_backup_keep_the_machine_on() {
         cluster.replicated = vec![volume.clone()];
         assert!(obstacle(&cluster).contains(expected));
     }
-    cluster.busy_nodes.insert("a".to_owned());
+    cluster.busy_nodes.push("a".to_owned());
     assert_eq!(obstacle(&cluster), "WaitForBackup");
 }
 

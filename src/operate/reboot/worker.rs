@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Node;
-use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Lister, crd};
 use sampan_config::Settings;
 use sampan_installer::{programs, starts_at_boot};
 use sampan_maintenance::gate::Gate;
+use sampan_maintenance::rules::{Observed, Work, may_start};
 use sampan_maintenance::subject::Subject;
 use sampan_types::keys;
 use sampan_types::reboot::{Order, RebootPlan, Reply, Run, Step};
 use sampan_util::{Backoff, task};
 use tokio::time::sleep;
 
-use super::cluster::upgrade_obstacle;
 use super::host;
 
 const PROGRAM: &str = "reboot";
@@ -85,9 +84,11 @@ impl Worker<'_> {
                 );
                 let node = self.nodes.get(None, self.name);
                 // Its health gate uses the same Pod.
-                if let Some(obstacle) = node.and_then(|node| upgrade_obstacle(&node)) {
-                    anyhow::bail!(obstacle);
-                }
+                let seen = Observed {
+                    nodes: node.as_slice(),
+                    ..Observed::default()
+                };
+                may_start(Work::Reboot, self.name, &seen)?;
                 programs::find(PROGRAM, None).context("it has no `reboot` command")?;
                 self.pass_gate(run)
                     .await

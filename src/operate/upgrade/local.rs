@@ -13,9 +13,10 @@ use sampan_installer::runtime::Candidate;
 use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
 use sampan_maintenance::gate::Gate;
+use sampan_maintenance::rules::{Observed, Work, may_start};
 use sampan_maintenance::subject::Subject;
-use sampan_reboot::command::refuse_during_run;
-use sampan_types::keys::{self, UPGRADE_TRIAL_SECONDS};
+use sampan_maintenance::witness;
+use sampan_types::keys::UPGRADE_TRIAL_SECONDS;
 use sampan_types::reboot::RebootPlan;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -245,11 +246,27 @@ async fn replace(
     if gate.is_agent && options.order.is_some() {
         wait_for_servers(&transport).await;
     }
+    let _lock = settings
+        .witness
+        .then(|| witness::lock_for_upgrade(&settings.data_dir))
+        .transpose()?;
+    let rebooting = if settings.witness {
+        witness::rebooting_node(&transport)
+            .await
+            .context("nothing was done: cannot tell whether a machine is being rebooted")?
+    } else {
+        // An agent cannot read the plan before the first one. An outage fails the gate.
+        let plan = crd::singleton::<RebootPlan>(&client)
+            .await
+            .unwrap_or_default();
+        plan.run.and_then(|run| run.node().map(str::to_owned))
+    };
+    let seen = Observed {
+        rebooting: rebooting.as_deref(),
+        ..Observed::default()
+    };
     let result = async {
-        // A witness cannot read the plan, nor can an agent before the first one. An outage fails the gate.
-        if let Ok(plan) = crd::singleton::<RebootPlan>(&client).await {
-            refuse_during_run(&plan)?;
-        }
+        may_start(Work::Upgrade, &server, &seen)?;
         pass(&gate, BASELINE_TIMEOUT).await.context(
                 "nothing was done: this node fails the health gate before the upgrade. To install an executable without \
                  the gate, run its `install` subcommand",

@@ -6,12 +6,12 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::{Client, DeleteOptions, HttpsTransport};
 use sampan_cluster::ha::members::MemberView;
 use sampan_config::Settings;
+use sampan_maintenance::rules::{Observed, UPGRADE_LEASE, Work, may_start};
 use serde_json::json;
 
 use super::command::warn;
 
 const NAMESPACE: &str = "kube-system";
-const NAME: &str = "sampan-upgrade";
 /// Longer than an upgrade and its rollback can take.
 const LEASE_DURATION: SignedDuration = SignedDuration::from_mins(40);
 const RELEASE_ATTEMPTS: u32 = 10;
@@ -34,20 +34,21 @@ pub(super) async fn acquire(
     if members().await?.len() < 2 {
         return Ok(None);
     }
-    if let Ok(held) = client.get::<Lease>(Some(NAMESPACE), NAME).await {
+    if let Ok(held) = client.get::<Lease>(Some(NAMESPACE), UPGRADE_LEASE).await {
         let holder = held.spec.and_then(|spec| spec.holder_identity);
         let holder = holder.unwrap_or_default();
         let since = held.metadata.creation_timestamp.map(|time| time.0);
         let is_stale =
             since.is_none_or(|time| Timestamp::now().duration_since(time) > LEASE_DURATION);
-        anyhow::ensure!(
-            holder == server || is_stale,
-            "server {holder} is being upgraded; nothing was done. If that upgrade has died: kubectl -n {NAMESPACE} delete lease {NAME}"
-        );
+        let seen = Observed {
+            upgrading_server: (!is_stale).then_some(holder.as_str()),
+            ..Observed::default()
+        };
+        may_start(Work::Upgrade, server, &seen)?;
         let uid = held.metadata.uid.unwrap_or_default();
         UpgradeLease { uid }.release(client).await;
     }
-    let lease = json!({"metadata": {"name": NAME, "namespace": NAMESPACE}, "spec": {"holderIdentity": server}});
+    let lease = json!({"metadata": {"name": UPGRADE_LEASE, "namespace": NAMESPACE}, "spec": {"holderIdentity": server}});
     let created = client
         .create::<Lease>(&serde_json::from_value(lease)?)
         .await;
@@ -87,7 +88,7 @@ impl UpgradeLease {
         // The next server waits for this, and the leader may be changing.
         for _ in 0..RELEASE_ATTEMPTS {
             match client
-                .delete::<Lease>(Some(NAMESPACE), NAME, &options)
+                .delete::<Lease>(Some(NAMESPACE), UPGRADE_LEASE, &options)
                 .await
             {
                 Err(error) if !error.is_not_found() && !error.is_conflict() => {
@@ -101,6 +102,14 @@ impl UpgradeLease {
 
 /// Returns a warning if the cluster is too small to keep its quorum anyway.
 fn may_restart(members: &[MemberView], server: &str) -> anyhow::Result<Option<&'static str>> {
+    may_start(
+        Work::Upgrade,
+        server,
+        &Observed {
+            members,
+            ..Observed::default()
+        },
+    )?;
     if members.iter().any(|member| member.etcd) {
         let serves = |other: &MemberView| other.name != server && other.responsive == Some(true);
         let warning =
@@ -108,23 +117,10 @@ fn may_restart(members: &[MemberView], server: &str) -> anyhow::Result<Option<&'
         return Ok((!members.iter().any(serves)).then_some(warning));
     }
     let voters: Vec<&MemberView> = members.iter().filter(|member| member.voter).collect();
-    if voters.iter().all(|voter| voter.name != server) {
-        return Ok(None);
-    }
-    if voters.len() < 3 {
-        return Ok(Some(
-            "sampan: warning: with fewer than three voters the API is down during the restart",
-        ));
-    }
-    let others = voters.iter().filter(|voter| voter.name != server);
-    let down = others.filter(|voter| voter.responsive != Some(true));
-    let down: Vec<&str> = down.map(|voter| voter.name.as_str()).collect();
-    anyhow::ensure!(
-        voters.len() - 1 - down.len() > voters.len() / 2,
-        "the cluster would lose its quorum while this server restarts (down: {}); nothing was done",
-        down.join(", ")
-    );
-    Ok(None)
+    let is_needed = voters.len() < 3 && voters.iter().any(|voter| voter.name == server);
+    Ok(is_needed.then_some(
+        "sampan: warning: with fewer than three voters the API is down during the restart",
+    ))
 }
 
 #[cfg(test)]

@@ -57,6 +57,7 @@ pub enum Service {
     Raft = 0,
     Keys = 1,
     Authorities = 2,
+    Maintenance = 3,
 }
 
 /// The first byte of a request for the [`Silences`], which the network layer handles itself.
@@ -64,7 +65,7 @@ const SILENCES: u8 = 0x80;
 /// The same for the Kubernetes minor that a server serves.
 const MINOR: u8 = 0x81;
 /// The response to any other first byte. Released versions send it too, so it must not change.
-const UNKNOWN_REQUEST: &str = "unknown request; upgrade this server";
+pub const UNKNOWN_REQUEST: &str = "unknown request; upgrade this server";
 
 /// The first byte of a response; anything else is followed by an error message.
 const OK: u8 = 0;
@@ -491,9 +492,14 @@ async fn respond(
         {
             return Err(io::Error::other("the peer's CA has been retired"));
         }
-        let response = match [Service::Raft, Service::Keys, Service::Authorities]
-            .into_iter()
-            .find(|one| *one as u8 == kind)
+        let response = match [
+            Service::Raft,
+            Service::Keys,
+            Service::Authorities,
+            Service::Maintenance,
+        ]
+        .into_iter()
+        .find(|one| *one as u8 == kind)
         {
             Some(service) => handler(service, member, request).await,
             None if kind == SILENCES => network.own_silences(),

@@ -1,0 +1,86 @@
+//! Keeps a witness's upgrade and a reboot apart. A witness has no API, so it and the leader ask each other as peers.
+//!
+//! Each side records its own work before it asks for the other's, so at least one of them sees the other.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use sampan_client::{Client, Error, HttpsTransport, crd};
+use sampan_cluster::ha::peer::{PeerNetwork, Service, UNKNOWN_REQUEST};
+use sampan_store::raft::{CallError, MemberStatus};
+use sampan_types::reboot::RebootPlan;
+use serde::{Deserialize, Serialize};
+
+/// On a witness: the leader's [`Activity`].
+pub const PATH: &str = "/sampan/v1/maintenance";
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A member's response to [`Service::Maintenance`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Activity {
+    /// From a server: the node whose turn it is.
+    rebooting: Option<String>,
+    /// From a witness.
+    pub is_upgrading: bool,
+}
+
+/// Where a member finds its [`Activity`].
+#[derive(Clone)]
+pub enum Source {
+    Server(Client),
+    Witness { data_dir: PathBuf },
+}
+
+impl Source {
+    pub async fn read(&self) -> Result<Activity, Error> {
+        let mut activity = Activity::default();
+        match self {
+            Self::Server(client) => {
+                let plan: RebootPlan = crd::singleton(client).await?;
+                activity.rebooting = plan.run.and_then(|run| run.node().map(str::to_owned));
+            }
+            Self::Witness { data_dir } => {
+                let free =
+                    File::open(data_dir).and_then(|directory| Ok(directory.try_lock_shared()?));
+                activity.is_upgrading = free.is_err();
+            }
+        }
+        Ok(activity)
+    }
+}
+
+/// A member of version 0.5 or older reports nothing.
+pub async fn ask(network: &PeerNetwork, member: &MemberStatus) -> Result<Activity, CallError> {
+    let to = (member.id, member.server.address.as_str());
+    match network
+        .request(Service::Maintenance, to, Vec::new().into(), TIMEOUT)
+        .await
+    {
+        Err(CallError::Failed(why)) if why == UNKNOWN_REQUEST => Ok(Activity::default()),
+        response => {
+            serde_json::from_slice(&response?).map_err(|error| CallError::Failed(error.to_string()))
+        }
+    }
+}
+
+/// Reboots wait while the result is open. An upgrade that dies leaves no lock behind.
+pub fn lock_for_upgrade(data_dir: &Path) -> io::Result<File> {
+    let directory = File::open(data_dir)?;
+    directory.lock()?;
+    Ok(directory)
+}
+
+/// Asks the leader through the witness on this machine.
+pub async fn rebooting_node(witness: &HttpsTransport) -> Result<Option<String>, Error> {
+    let body = match witness.get_path(PATH).await {
+        // How a witness of version 0.5 or older refuses a path that it lacks.
+        Err(Error::Api(status)) if status.code == 503 => return Ok(None),
+        body => body?,
+    };
+    let activity: Activity =
+        serde_json::from_slice(&body).map_err(|error| Error::Malformed(error.to_string()))?;
+    Ok(activity.rebooting)
+}

@@ -17,8 +17,8 @@ use sampan_client::{
 };
 use sampan_replication::health::{self, Handover};
 use sampan_replication::host::port;
-use sampan_replication::protocol::Mode;
 use sampan_replication::protocol::arbiter::{self, Move, has_quorum_without};
+use sampan_replication::protocol::{Mode, Replica};
 use sampan_store::Store;
 use sampan_types::keys;
 use sampan_types::replicated::{CRD_NAME, Decision, Health, Phase, ReplicatedVolume, Spec};
@@ -57,27 +57,41 @@ pub async fn run(client: Client, datastore: Datastore, stop: Shutdown) {
         .await;
 }
 
+/// What a timer of a volume waits on. Another value starts it anew.
+#[derive(PartialEq)]
+enum Condition {
+    Phase(Phase),
+    /// With the epoch in which it was made, and its delay.
+    Proposal(u64, (Decision, Duration)),
+    Creating(Replica, Duration),
+    Away(Replica, Duration),
+    /// A Warning with this reason or message.
+    Warning(String),
+    StuckStandby,
+    Handover,
+}
+
 /// The deadlines of conditions that have held in every reconcile since they began.
 #[derive(Default)]
 struct Timers {
-    earlier: BTreeMap<String, Instant>,
-    current: BTreeMap<String, Instant>,
+    earlier: Vec<((String, Condition), Instant)>,
+    current: Vec<((String, Condition), Instant)>,
 }
 
 impl Timers {
     fn has_lasted(
         &mut self,
         volume: &ReplicatedVolume,
-        condition: impl std::fmt::Debug,
+        condition: Condition,
         time: Duration,
     ) -> bool {
-        let key = format!("{} {condition:?}", volume.name());
+        let key = (volume.name().to_owned(), condition);
         let deadline = self
             .earlier
-            .get(&key)
-            .copied()
-            .unwrap_or_else(|| Instant::now() + time);
-        self.current.insert(key, deadline);
+            .iter()
+            .find(|(known, _)| *known == key)
+            .map_or(Instant::now() + time, |(_, deadline)| *deadline);
+        self.current.push((key, deadline));
         deadline <= Instant::now()
     }
 
@@ -85,7 +99,8 @@ impl Timers {
         self.earlier = std::mem::take(&mut self.current);
         if let Some(next) = self
             .earlier
-            .values()
+            .iter()
+            .map(|(_, deadline)| deadline)
             .filter(|deadline| **deadline > began)
             .min()
         {
@@ -309,7 +324,7 @@ impl Controller {
     ) -> Option<(&'static str, &'static str)> {
         if self.timers.has_lasted(
             volume,
-            volume.status.phase,
+            Condition::Phase(volume.status.phase),
             lifecycle::time_left(volume, now)?,
         ) {
             return Some(("VolumeTrashExpired", "after 7 days"));
@@ -352,8 +367,11 @@ impl Controller {
             wanted,
         };
         let due = arbiter::decide(state, &observed).filter(|proposal| {
-            self.timers
-                .has_lasted(volume, (state.assignment.epoch, proposal), proposal.1)
+            self.timers.has_lasted(
+                volume,
+                Condition::Proposal(state.assignment.epoch, proposal.clone()),
+                proposal.1,
+            )
         });
 
         let is_open = |node: &String| {
@@ -424,7 +442,11 @@ impl Controller {
                 .raise(claim, "VolumeResizeFailed", why.to_string());
         }
         if let Some(node) = self.placement(cluster, volume).unsuitable_standby()
-            && self.timers.has_lasted(volume, "unsuitable", 6 * GRACE)
+            && self.timers.has_lasted(
+                volume,
+                Condition::Warning("StandbyUnsuitable".to_owned()),
+                6 * GRACE,
+            )
         {
             let message = format!(
                 "the Pod could not run on the standby, node {node}; check its selectors, tolerations, requests and other volumes"
@@ -432,7 +454,10 @@ impl Controller {
             self.warnings.raise(claim, "StandbyUnsuitable", message);
         }
         for warning in advice::warnings(cluster, volume) {
-            if self.timers.has_lasted(volume, warning.reason, GRACE) {
+            if self
+                .timers
+                .has_lasted(volume, Condition::Warning(warning.reason.to_owned()), GRACE)
+            {
                 self.warnings.raise(claim, warning.reason, warning.message);
             }
         }
@@ -444,9 +469,11 @@ impl Controller {
             Health::Unavailable => ("VolumeUnavailable", 6 * GRACE),
         };
         if volume.state().is_none()
-            || self
-                .timers
-                .has_lasted(volume, &volume.status.message, delay)
+            || self.timers.has_lasted(
+                volume,
+                Condition::Warning(volume.status.message.clone()),
+                delay,
+            )
         {
             self.warnings
                 .raise(claim, reason, volume.status.message.clone());
@@ -473,7 +500,10 @@ impl Controller {
                 self.placement(cluster, volume).next_move() == Some(Move::SwitchOver)
             }
         };
-        let is_stuck = is_in_doubt && self.timers.has_lasted(volume, "handover", STUCK_AFTER);
+        let is_stuck = is_in_doubt
+            && self
+                .timers
+                .has_lasted(volume, Condition::Handover, STUCK_AFTER);
         let message = handover.message(state, is_stuck);
         let command = promote_command(&volume.spec.claim, &state.assignment.standby.node);
 

@@ -11,7 +11,7 @@ use sampan_types::keys;
 use sampan_types::replicated::{MAX_VOLUMES, ReplicatedVolume};
 use sampan_volumes::local_storage;
 
-use super::{Controller, GRACE};
+use super::{Condition, Controller, GRACE};
 use crate::cluster::Cluster;
 use crate::placement::{Obstacle, Placement};
 
@@ -120,7 +120,11 @@ impl Controller {
                 CREATE_TIMEOUT
             };
             if (timeout == GRACE || state.device(replica).is_none())
-                && self.timers.has_lasted(volume, (replica, timeout), timeout)
+                && self.timers.has_lasted(
+                    volume,
+                    Condition::Creating(replica.clone(), timeout),
+                    timeout,
+                )
             {
                 self.note_failure(volume, &replica.node);
                 has_failed = true;
@@ -132,7 +136,11 @@ impl Controller {
             || state.has_diverged()
             || state.is_suspect(&state.assignment.primary)
             || state.is_suspect(&state.assignment.standby);
-        has_failed || (is_stuck && self.timers.has_lasted(volume, "stuck", 6 * GRACE))
+        has_failed
+            || (is_stuck
+                && self
+                    .timers
+                    .has_lasted(volume, Condition::StuckStandby, 6 * GRACE))
     }
 
     /// Replaces a standby that is lost, or stays away.
@@ -172,7 +180,7 @@ impl Controller {
         };
         if !self
             .timers
-            .has_lasted(volume, ("away", standby, timeout), timeout)
+            .has_lasted(volume, Condition::Away(standby.clone(), timeout), timeout)
         {
             return None;
         }

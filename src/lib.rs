@@ -26,7 +26,7 @@
 //! | `daemon/`, `cli/` | the component table, from which server and agent are built; one file for each subcommand |
 //!
 //! A crate may use crates of lower layers. `tests/project/layers.rs` lists which, and holds that against `cargo metadata`,
-//! transitively. The actors, in layer 4, never use each other, `store` or `apiserver`.
+//! transitively. The actors, in layer 4, never use each other, `store` or `apiserver`, and `builtin/` uses nothing of `operate/`.
 //!
 //! | crate | layer | what lives there |
 //! |---|---|---|
@@ -41,7 +41,9 @@
 //! | `base/netlink` | 1 | nf_tables, conntrack, links, routes: encoders and one socket |
 //! | `base/host` | 1 | journal of every change made to the host, with its inverse; a deadline for mounts that hang; the search for programs |
 //! | `base/net` | 2 | TLS, HTTP server and client, the axum adapter, health pages, the reverse proxy, upgraded streams, dialers |
-//! | `base/client` | 3 | `Transport`, informers, listers, work queues, events |
+//! | `base/types` | 1 | Sampan's own API: every `sampan.io` key, the one way to define a CRD, and the resources, orders and replies that crates share |
+//! | `base/data-dir` | 2 | the data directory's lock and marker files, and the names of data that is set aside |
+//! | `base/client` | 3 | `Transport`, informers, listers, work queues, events, and the runtime of all controllers |
 //! | `control-plane/store` | 2 | revisioned key-value log with watch, on SQLite or Raft; bytes only |
 //! | `control-plane/etcd` | 3 | the `store` on an external etcd: its gRPC client, the election of a leader, import and export |
 //! | `control-plane/apiserver` | 3 | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
@@ -55,14 +57,21 @@
 //! | `builtin/ingress` | 4 | Ingress and Gateway API: the route compiler and the proxy |
 //! | `builtin/addons` | 4 | manifests, Helm charts and the service load balancer |
 //! | `builtin/issuer` | 5 | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers; notices about certificates that nothing renews |
-//! | `builtin/failover` | 5 | early replacement of a failed node's Pods, and the servers' side of image sharing and imports |
-//! | `builtin/replication` | 5 | replicated volumes: the pure protocol and its simulation, the custom resource, and the node's side on DRBD |
+//! | `builtin/images` | 5 | the servers' side of image sharing, imports and retention |
+//! | `builtin/failover` | 6 | early replacement of a failed node's Pods |
+//! | `builtin/sites` | 6 | which workloads have run at home, and which Pods are at a remote site by accident |
+//! | `builtin/replication` | 5 | replicated volumes: the pure protocol and its simulation, and the node's side on DRBD |
 //! | `builtin/volumes` | 5 | the `local-path` provisioner, its trash, and the list of directories that no claim uses |
 //! | `builtin/volumes-replicated` | 6 | the class `replicated`: ties the volumes of `replication` to claims, nodes and Pods |
 //! | `builtin/volumes-backup` | 7 | the restic repositories; backup, restore and move of volumes; the order of a claim's copies |
 //! | `operate/installer` | 2 | `sampan install`: option merging, service files, packages, the list of installed files; the swap of `sampan upgrade` |
 //! | `operate/cluster` | 5 | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
-//! | `operate/ops` | 6 | backup and restore of the cluster, upgrade, reboot, check, inspect and uninstall |
+//! | `operate/backup` | 6 | backup and restore of the cluster, trial restores, and the list of replaced data |
+//! | `operate/maintenance` | 6 | whether an upgrade, a reboot or a CA rotation may start; the health gate |
+//! | `operate/upgrade` | 7 | `sampan upgrade`, of one machine or of the cluster |
+//! | `operate/reboot` | 7 | `sampan node reboot` and the weekly window |
+//! | `operate/check` | 7 | a node's checks of itself, and the support bundle |
+//! | `operate/uninstall` | 6 | `sampan uninstall` and `stop-all` |
 //! | `operate/diagnose` | 6 | `sampan why`: pure rules over gathered facts. An API client like any other, which shares the route compiler of `ingress`, the policy model of `network` and the tolerations of `scheduler` |
 //! | `operate/dashboard` | 6 | the page that shows what `diagnose` finds, and the history that it needs |
 //! | `operate/notify` | 6 | sends the problems that `diagnose` lists to the owner, and counts them in a metric |
@@ -78,6 +87,7 @@
 //!   table. A few upstream quirks, such as the wording of errors and warnings, still name their kinds in place.
 //! - `api` and every planner are pure: time and seeds are arguments.
 //! - An intricate decision is observe → plan → execute, with a pure planner; simple reconcilers write directly.
+//! - A controller sees its own writes: the runtime waits until its caches show them, for a bounded time.
 //! - Nothing sleeps for luck or polls where an event exists.
 //! - All state of a node derives from its `--data-dir`; every change to the host is recorded in the journal first.
 //!
@@ -89,15 +99,17 @@
 //! | a kind | – | its row in `src/base/api/registry/builtin.rs`, its fields as a paragraph of `src/base/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/control-plane/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
 //! | what a kind does differently | see the next table | |
 //! | a subresource or virtual resource with behaviour of its own | `src/control-plane/apiserver/subresources/<name>.rs` | the lists in `src/control-plane/apiserver/subresources.rs` |
-//! | a component or an option that a trial restore needs | – | `IN_TRIAL` in `src/daemon/components.rs`; `settings_of_trial` in `src/operate/ops/trial.rs` |
+//! | a component or an option that a trial restore needs | – | `IN_TRIAL` in `src/daemon/components.rs`; `settings_of_trial` in `src/operate/backup/trial.rs` |
 //! | a controller | `src/control-plane/controllers/<name>.rs` | `CONTROLLERS` in `src/control-plane/controllers/lib.rs`; its permissions, a block of `src/control-plane/apiserver/auth/bootstrap/policy.txt` |
+//! | a label or an annotation | – | `src/base/types/keys.rs` |
+//! | a custom resource | `src/base/types/<name>.rs` if two crates read it; see `src/base/types/crd.rs` | its `impl` in `src/base/client/resource.rs` |
 //! | a flag | – | its row in `src/base/config/options.rs` (flag, environment, file key and help follow; `cluster_wide` if servers must agree on it) and its field in `src/base/config/settings.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | an argument of the API server | – | its row and field in `src/base/config/apiserver/<area>.rs`; a test in `src/cli/reference.rs` rewrites `docs/reference` |
 //! | a subcommand | `src/cli/<name>.rs` | `COMMANDS` in `src/cli/lib.rs` |
 //! | a cause for `sampan why` | a function in `src/operate/diagnose/rules/<area>.rs`; what it reads is fetched for it | the rule table of its kind |
 //! | a filter of the ingress, for an nginx annotation or a Traefik Middleware | `src/builtin/ingress/filters/<name>.rs` | `FILTERS` in `src/builtin/ingress/filters.rs` |
 //! | a key of Compose files | its field in `src/operate/compose/model/service.rs`, read in `src/operate/compose/convert/<area>.rs` | remove it from `KEYS` in `src/operate/compose/convert/keys.rs`; a key that is new to the specification also goes into `src/operate/compose/load/schema.rs` |
-//! | a check of `sampan check` | a function in `src/operate/ops/check/rules.rs`; what it reads is a field in `src/operate/ops/check/facts.rs` | `CHECKS` in the first; `status` and the Node's condition follow |
+//! | a check of `sampan check` | a function in `src/operate/check/rules.rs`; what it reads is a field in `src/operate/check/facts.rs` | `CHECKS` in the first; `status` and the Node's condition follow |
 //! | a kind of backup repository | – | its scheme and variables in `src/builtin/volumes-backup/repository.rs`; its help in `src/cli/backup/repository.rs` |
 //! | a DNS provider for ACME | `src/builtin/issuer/dns/<name>.rs` | `PROVIDERS` in `src/builtin/issuer/dns.rs` |
 //! | a kind of notification target | a function in `src/operate/notify/kinds.rs` | `KINDS` there |

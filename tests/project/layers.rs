@@ -7,47 +7,32 @@ use serde_json::Value;
 
 use crate::support::cargo_metadata;
 
-const FOUNDATION: &[&str] = &[
-    "api",
-    "util",
-    "config",
-    "pki",
-    "netlink",
-    "cri",
-    "host",
-    "net",
-    "store",
-    "etcd",
-    "installer",
-    "client",
-    "apiserver",
-];
-
 /// Below every layer: any crate may use these.
 const SHARED: [&str; 3] = ["duration", "yaml", "reasons"];
 
-/// Crate, then what it may use of ours.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("duration", &[]),
-    ("yaml", &[]),
-    ("reasons", &[]),
-    ("api", &[]),
-    ("util", &[]),
-    ("types", &["api", "util"]),
-    ("config", &["util"]),
-    ("pki", &["util"]),
-    ("netlink", &["util"]),
-    ("cri", &["util"]),
-    ("host", &["util"]),
-    ("installer", &["util", "config", "host"]),
-    ("net", &["util", "pki"]),
-    ("store", &["util"]),
-    ("etcd", &["util", "pki", "net", "store"]),
-    ("client", &["api", "util", "net", "pki"]),
-    (
-        "apiserver",
-        &["api", "util", "net", "pki", "store", "client"],
-    ),
+/// Actors: never each other, never the store, never the API server.
+const ACTOR: &str = "client netlink cri host";
+
+/// Crate, then the crates that it may use, each with all that those may use.
+const LAYERS: &[(&str, &str)] = &[
+    ("duration", ""),
+    ("yaml", ""),
+    ("reasons", ""),
+    ("api", ""),
+    ("util", ""),
+    ("types", "api util"),
+    ("config", "util"),
+    ("pki", "util"),
+    ("netlink", "util"),
+    ("cri", "util"),
+    ("host", "util"),
+    ("data-dir", "api config pki"),
+    ("installer", "config host"),
+    ("net", "pki"),
+    ("store", "util"),
+    ("etcd", "net store"),
+    ("client", "types net"),
+    ("apiserver", "client store"),
     ("controllers", ACTOR),
     ("scheduler", ACTOR),
     ("kubelet", ACTOR),
@@ -56,117 +41,36 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("dns", ACTOR),
     ("ingress", ACTOR),
     ("addons", ACTOR),
-    ("cluster", FOUNDATION),
+    ("replication", ACTOR),
+    ("issuer", "ingress"),
+    ("images", "apiserver kubelet"),
+    ("failover", "images scheduler"),
+    ("sites", "images scheduler"),
+    ("volumes", "client config host"),
+    ("volumes-replicated", "volumes replication scheduler store"),
+    ("volumes-backup", "volumes-replicated kubelet data-dir"),
+    ("cluster", "client etcd installer"),
+    ("maintenance", "cluster data-dir kubelet"),
+    ("backup", "cluster data-dir apiserver network replication"),
+    ("check", "backup dns kubelet"),
+    ("upgrade", "backup maintenance kubelet"),
+    ("reboot", "maintenance scheduler"),
     (
-        "issuer",
-        &["api", "util", "client", "net", "pki", "ingress"],
+        "uninstall",
+        "data-dir installer kubelet network replication",
     ),
-    (
-        "failover",
-        &[
-            "api",
-            "util",
-            "pki",
-            "netlink",
-            "cri",
-            "host",
-            "net",
-            "store",
-            "client",
-            "apiserver",
-            "kubelet",
-            "config",
-            "replication",
-            "scheduler",
-        ],
-    ),
-    (
-        "replication",
-        &[
-            "api", "util", "config", "pki", "netlink", "host", "net", "client",
-        ],
-    ),
-    ("ops", OPERATIONS),
-    (
-        "volumes",
-        &[
-            "api", "util", "config", "pki", "netlink", "cri", "host", "net", "client", "kubelet",
-            "addons",
-        ],
-    ),
-    (
-        "volumes-replicated",
-        &[
-            "api",
-            "util",
-            "config",
-            "pki",
-            "netlink",
-            "cri",
-            "host",
-            "net",
-            "store",
-            "client",
-            "kubelet",
-            "addons",
-            "scheduler",
-            "replication",
-            "volumes",
-        ],
-    ),
-    ("volumes-backup", OPERATIONS),
-    ("migrate", OPERATIONS),
-    ("notify", DIAGNOSIS),
-    ("diagnose", DIAGNOSIS),
-    ("dashboard", DIAGNOSIS),
-    ("kubectl", &["api", "util", "client", "net"]),
+    ("migrate", "apiserver data-dir installer network volumes"),
+    ("diagnose", "ingress network scheduler"),
+    ("notify", "diagnose"),
+    ("dashboard", "diagnose"),
 ];
 
-/// Actors: never each other, never the store, never the API server.
-const ACTOR: &[&str] = &[
-    "api", "util", "client", "net", "pki", "netlink", "cri", "host",
-];
-
-/// API clients that run the pure decisions of three actors, instead of copies.
-const DIAGNOSIS: &[&str] = &[
-    "api",
-    "util",
-    "client",
-    "net",
-    "pki",
-    "netlink",
-    "host",
-    "ingress",
-    "network",
-    "scheduler",
-    "diagnose",
-];
-
-const OPERATIONS: &[&str] = &[
-    "api",
-    "util",
-    "config",
-    "pki",
-    "netlink",
-    "cri",
-    "host",
-    "net",
-    "store",
-    "etcd",
-    "client",
-    "apiserver",
-    "installer",
-    "cluster",
-    "addons",
-    "kubelet",
-    "network",
-    "dns",
-    "scheduler",
-    "replication",
-    "ops",
-    "volumes",
-    "volumes-replicated",
-];
+fn may_use(name: &str, used: &str) -> bool {
+    let (_, direct) = LAYERS.iter().find(|(layer, _)| *layer == name).unwrap();
+    direct
+        .split_whitespace()
+        .any(|lower| lower == used || may_use(lower, used))
+}
 
 /// What a pure crate must not reach, by any way.
 const IMPURE: &[&str] = &[
@@ -233,24 +137,36 @@ fn crates_reach_only_what_their_layer_allows() {
         .keys()
         .filter_map(|name| name.strip_prefix("sampan-"))
     {
-        let Some((_, allowed)) = LAYERS.iter().find(|(layer, _)| *layer == name) else {
+        if LAYERS.iter().all(|(layer, _)| *layer != name) {
             if !["compose", "daemon", "cli", "bench"].contains(&name) {
                 wrong.push(format!("{name} is in no row of the layer table"));
             }
             continue;
-        };
+        }
         for used in graph.reachable(&format!("sampan-{name}")) {
             if let Some(used) = used.strip_prefix("sampan-")
                 && !SHARED.contains(&used)
-                && !allowed.contains(&used)
-// Whoever may use the Kubernetes vocabulary may use Sampan's own.
-&& !(used == "types" && allowed.contains(&"api"))
+                && !may_use(name, used)
             {
                 wrong.push(format!("{name} reaches {used}"));
             }
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn builtin_uses_nothing_of_operate() {
+    let crates = |folder: &str| {
+        let folders =
+            std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap();
+        Vec::from_iter(folders.map(|entry| entry.unwrap().file_name().into_string().unwrap()))
+    };
+    for builtin in crates("src/builtin") {
+        for operate in crates("src/operate") {
+            assert!(!may_use(&builtin, &operate), "{builtin} may use {operate}");
+        }
+    }
 }
 
 /// It is the largest dependency, and the API server's build script uses it too.

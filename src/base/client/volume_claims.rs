@@ -2,6 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
+pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+
 /// The claim behind a volume: named by it, or generated for it.
 pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     if let Some(source) = &volume.persistent_volume_claim {

@@ -3,11 +3,11 @@
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::nodes::annotation;
 use sampan_client::pod;
+use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_replication::protocol::State;
 use sampan_replication::protocol::arbiter::{Move, Presence, has_quorum_without};
 use sampan_types::keys;
 use sampan_types::replicated::{MAX_VOLUMES, Phase, ReplicatedVolume};
-use sampan_volumes::local_storage::SELECTED_NODE;
 
 use super::cluster::{Cluster, is_left_behind, node_of};
 use super::fit::SchedulingTrial;

@@ -291,7 +291,7 @@ fn a_new_shared_volume_goes_where_all_of_its_pods_fit() {
     cluster.volumes[0].status.replication = None;
     share(&mut cluster, &[json!({}), json!({})]);
     Arc::make_mut(&mut cluster.claims[0]).metadata.annotations =
-        from_value(json!({sampan_volumes::local_storage::SELECTED_NODE: "c"})).unwrap();
+        from_value(json!({sampan_client::volume_claims::SELECTED_NODE: "c"})).unwrap();
     assert_eq!(placement(&cluster).pair(), Ok(["c", "a"]));
     limit_pods(&mut cluster, "c", "1");
     assert_eq!(placement(&cluster).pair(), Ok(["a", "b"]));

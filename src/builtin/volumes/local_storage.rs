@@ -24,6 +24,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVo
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
+use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Reconciler, unless_gone};
 use sampan_types::keys::{self, READ_WRITE_MANY};
 use serde::{Deserialize, Serialize};
@@ -39,7 +40,6 @@ const IS_DEFAULT: [&str; 2] = [
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",
 ];
-pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const WANTED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The ConfigMap through which a server's `--default-local-storage-path` reaches the nodes.

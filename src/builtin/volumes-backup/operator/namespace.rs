@@ -6,13 +6,13 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_api::meta::{self, items, text};
 use sampan_client::nodes::annotation;
+use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_client::{Error, ObjectKey, Patch, optional};
 use sampan_types::inventory::Reason;
 use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::{Operator, RestoredVolume};
-use crate::local_storage::SELECTED_NODE;
 use crate::plan::namespace::{Phase, SavedNamespace, SavedObject};
 use crate::repository::config::Config;
 use crate::repository::restic::Restic;

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
+use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_client::warnings::Warnings;
 use sampan_client::{
     Client, DeleteOptions, Error, Lister, ObjectKey, Patch, Reconcile, Reconciler, Recorder,
@@ -17,9 +18,7 @@ use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
 use super::k3s::{self, K3sConfig};
-use super::{
-    PROVISIONED_BY, Report, SELECTED_NODE, UnprovisionedClaim, directory, is_to_be_deleted, observe,
-};
+use super::{PROVISIONED_BY, Report, UnprovisionedClaim, directory, is_to_be_deleted, observe};
 use crate::sharing;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";

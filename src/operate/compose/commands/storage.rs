@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_types::keys;
-use sampan_volumes::local_storage::SELECTED_NODE;
 use sampan_volumes_backup::Volume;
 use serde_json::{Value, json};
 

@@ -8,4 +8,5 @@ mod keys;
 mod layers;
 mod licences;
 mod manual;
+mod released_types;
 mod support;

@@ -9,7 +9,7 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch, optional};
 use sampan_types::backup::NewerSnapshot;
 use sampan_types::inventory::DirectoryPosition;
-use sampan_types::keys::{self, VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
+use sampan_types::keys::{VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -372,4 +372,29 @@ pub(super) fn posting(id: &str, task: &Task) -> Value {
 /// The annotations of a merge patch that removes a task with its report.
 pub(super) fn removal(id: &str) -> Value {
     json!({format!("{VOLUME_TASK_PREFIX}{id}"): null, format!("{VOLUME_REPORT_PREFIX}{id}"): null})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tasks_and_reports_of_version_0_5_are_read_and_written() -> serde_json::Result<()> {
+        let lines = include_str!("../../../tests/it/data/compat/0.5.0/messages.txt").lines();
+        let own = Vec::from_iter(
+            lines
+                .filter_map(|line| line.split_once('\t'))
+                .filter(|(key, _)| key.starts_with("volume-")),
+        );
+        assert!(own.len() > 40);
+        for (key, text) in own {
+            let written = if key.starts_with(VOLUME_TASK_PREFIX) {
+                json!(serde_json::from_str::<Task>(text)?)
+            } else {
+                json!(serde_json::from_str::<Report>(text)?)
+            };
+            assert_eq!(written, text.parse::<Value>()?);
+        }
+        Ok(())
+    }
 }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod runtime;
+mod witness;
 
 use std::process::Stdio;
 

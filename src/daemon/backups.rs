@@ -4,7 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use axum::Extension;
 use futures_util::future::BoxFuture;
+use http::StatusCode;
+use sampan_api::UserInfo;
 use sampan_backup::{Capture, Sources, flush};
 use sampan_cluster::token::stored_password;
 use sampan_config::Settings;
@@ -12,6 +15,7 @@ use sampan_store::Store;
 use sampan_util::task;
 use sampan_volumes_backup::controller::Server;
 use sampan_volumes_backup::repository::cluster::ClusterBackup;
+use sampan_volumes_backup::update::coordinator;
 
 pub fn for_upload(capture: Capture) -> ClusterBackup {
     ClusterBackup {
@@ -60,4 +64,25 @@ impl Server for ThisServer {
     fn install_restic(&self) -> anyhow::Result<()> {
         install_restic(&self.settings.data_dir)
     }
+}
+
+/// To be served behind authentication and authorization.
+pub(crate) fn updates_router(updates: coordinator::Coordinator) -> axum::Router {
+    const MAX_NOTICE_BYTES: usize = 4096;
+
+    let serve = move |Extension(user): Extension<Arc<UserInfo>>, body: axum::body::Body| async move {
+        let node = user.node_name().ok_or(StatusCode::FORBIDDEN)?;
+        let body = axum::body::to_bytes(body, MAX_NOTICE_BYTES)
+            .await
+            .map_err(|_| StatusCode::PAYLOAD_TOO_LARGE)?;
+        let notice = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
+        let is_concerned = updates
+            .before_start(node, notice)
+            .await
+            .inspect_err(|error| tracing::warn!(%error, "cannot find the other volumes of an app"));
+        is_concerned
+            .map(|answer| answer.to_string())
+            .map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+    };
+    axum::Router::new().route(coordinator::PATH, axum::routing::post(serve))
 }

@@ -46,18 +46,19 @@ use futures_util::future::BoxFuture;
 use sampan_client::Client;
 use sampan_config::Settings;
 
+use crate::agent::NodeHost;
+use crate::server::ServerHost;
+use launch::{Context, Instance};
+
 pub use disable::{Disabled, UnknownComponent, disable_help};
 pub(crate) use endpoint::Gate;
 pub(crate) use images::image_broker_user;
-use launch::{Context, Instance};
 pub(crate) use launch::{Host, run_node, run_server, together};
 pub(crate) use notifications::report_lost_quorum;
 pub(crate) use rbac::policies;
 pub(crate) use runtime::SharedRuntime;
 pub use tunnel::tunnel_status;
-
-use crate::agent::NodeHost;
-use crate::server::ServerHost;
+pub(crate) use volume_backup::backup_controller_user;
 
 /// The order has no meaning: all start at once, and each waits for what it needs.
 static COMPONENTS: &[Component] = &[

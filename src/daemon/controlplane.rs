@@ -59,6 +59,7 @@ use sampan_pki::server::ServerPki;
 use sampan_store::Store;
 use sampan_util::metrics::family::Family;
 use sampan_util::{Backoff, ComponentSupervisor, Shutdown, task};
+use sampan_volumes_backup::update::coordinator::Coordinator;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -98,6 +99,7 @@ pub(crate) struct ControlPlane {
     pub(crate) datastore: Datastore,
     pub(crate) tunnels: Tunnels,
     pub(crate) images: ImageBroker,
+    pub(crate) updates: Coordinator,
     pub(crate) dashboard: Dashboard,
     pub(crate) revocations: Arc<Revocations>,
     /// Ends the connections of other servers, and the tunnels.
@@ -226,6 +228,7 @@ impl ControlPlane {
             &relay,
             &aggregation,
         );
+        let updates = front.update_coordinator();
         let (images, dashboard) = (front.images.clone(), front.dashboard.clone());
         let serving = front.serve(
             listener,
@@ -251,6 +254,7 @@ impl ControlPlane {
             revocations,
             closed,
             images,
+            updates,
             dashboard,
             common: watch::Sender::new(common_objects(settings, &advertise)),
             iface_routing: OnceLock::new(),
@@ -599,6 +603,12 @@ impl Front {
         })
     }
 
+    fn update_coordinator(&self) -> Coordinator {
+        Coordinator {
+            client: Client::new(self.server.transport(components::backup_controller_user())),
+        }
+    }
+
     /// Listens from now on; `/readyz` turns green when `prepare` is done.
     fn serve(
         self,
@@ -648,6 +658,7 @@ impl Front {
             .merge(sampan_cluster::ha::admission::router(admission))
             .merge(sampan_backup::router(settings, given.datastore.store()))
             .merge(given.tunnels.router())
+            .merge(crate::backups::updates_router(self.update_coordinator()))
             .merge(self.images.router())
             .merge(image_uploads::router(imports))
             .merge(crate::exposure::router(

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::json::Json as _;
 use serde_json::Value;
 
@@ -29,6 +30,11 @@ pub enum AppKind {
 }
 
 impl App {
+    /// What the owner calls it: a single workload goes without its kind.
+    pub fn title(&self) -> &str {
+        self.name.rsplit('/').next().unwrap_or_default()
+    }
+
     /// The app of a workload or a claim. For a Pod, pass its workload if that exists: Helm annotates only what it creates.
     pub fn of(object: &Value) -> Self {
         let label = |key: &str| {
@@ -85,6 +91,30 @@ pub fn workload_of(object: &Value) -> String {
         ("Job", Some((name, suffix))) if is_minute(suffix) => format!("CronJob/{name}"),
         (kind, _) => format!("{kind}/{}", owner.text("name")),
     }
+}
+
+/// Whether a Pod's labels suggest an app of several workloads. Older charts have `release` in place of the instance label.
+pub fn is_of_instance(pod: &ObjectMeta) -> bool {
+    pod.labels
+        .iter()
+        .any(|labels| labels.contains_key(INSTANCE_LABEL) || labels.contains_key("release"))
+}
+
+/// What the owner calls a claim: in a Compose project, the volume's name or directory as the file has it.
+pub fn volume_title(claim: &Value, namespace: &Value) -> String {
+    let Some(source) = claim.annotation(keys::COMPOSE_SOURCE) else {
+        return claim.name().to_owned();
+    };
+    let below = |key: &str, separator: char| {
+        source
+            .strip_prefix(namespace.annotation(key)?)?
+            .strip_prefix(separator)
+    };
+    let title = match below(keys::COMPOSE_DIRECTORY, '/') {
+        Some(relative) => format!("./{relative}"),
+        None => below(keys::COMPOSE_NAME, '_').unwrap_or(source).to_owned(),
+    };
+    title.replace(char::is_control, " ")
 }
 
 #[cfg(test)]

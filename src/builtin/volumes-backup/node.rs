@@ -15,6 +15,7 @@ mod retire;
 mod trash;
 mod undo;
 mod update;
+mod update_client;
 mod update_upload;
 
 use std::sync::Arc;
@@ -206,6 +207,9 @@ impl TaskRun<'_> {
             Action::ListUpdates { volume } => self.list_updates(&volume).await,
             Action::SnapshotUpdate { volumes, update } => {
                 self.snapshot_update(&volumes, &update).await
+            }
+            Action::SnapshotForClient { volumes, start } => {
+                self.snapshot_for_client(&volumes, start).await
             }
             Action::FetchUpdate {
                 destination,

@@ -36,8 +36,6 @@ use super::coverage::{self, UncoveredData};
 use super::schedule::Frequency;
 use super::task::{self, Action, Captured, Damage, Destination, Extent, Outcome};
 use super::{Volume, claim_name, group_of, names, outage, record};
-pub use crate::plan::namespace::SavedNamespace;
-pub use crate::plan::selection::Selection;
 use crate::plan::source::{Copies, Source};
 use crate::repository::config::Config;
 use crate::repository::control::{Control, Progress};
@@ -45,6 +43,9 @@ use crate::repository::listing::Listing;
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{Repository, blocking};
+
+pub use crate::plan::namespace::SavedNamespace;
+pub use crate::plan::selection::Selection;
 pub use namespace::RestoredNamespace;
 pub use protect::Protection;
 pub use undo::{ConfirmedUndo, UndoRequest};
@@ -292,7 +293,7 @@ impl Operator {
             .map_or(Ok(outcome.captured), |error| Err(anyhow::anyhow!(error)))
     }
 
-    async fn run(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
+    pub(crate) async fn run(&self, node: &str, action: Action) -> anyhow::Result<Outcome> {
         let mut outcome = self.outcome_of(node, action).await?;
         outcome
             .error

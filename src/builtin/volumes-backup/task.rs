@@ -17,6 +17,7 @@ use crate::local_storage::trash::TrashedVolume;
 use crate::overlap::Overlap;
 use crate::repository::control::Progress;
 use crate::repository::snapshot::Snapshot;
+use crate::update::client::ClientStart;
 use crate::update::history::{ImageHistory, Update};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +157,11 @@ pub enum Action {
         volumes: Vec<String>,
         update: Update,
     },
+    /// Like `SnapshotUpdate`, unless the start is part of the last update.
+    SnapshotForClient {
+        volumes: Vec<String>,
+        start: ClientStart,
+    },
     /// Like `Fetch`, with the snapshot from before the update of this ID.
     FetchUpdate {
         destination: Destination,
@@ -186,7 +192,7 @@ impl Action {
             Self::Copy { .. } | Self::Import { .. } => "copying the data",
             Self::FindOverlaps { .. } => "looking for other users of the volume",
             Self::ListUpdates { .. } => "listing the updates",
-            Self::SnapshotUpdate { .. } => "taking a snapshot",
+            Self::SnapshotUpdate { .. } | Self::SnapshotForClient { .. } => "taking a snapshot",
             Self::FetchUpdate { .. } => "fetching the snapshot",
             _ => "putting the data in place",
         }
@@ -215,7 +221,9 @@ impl Action {
             | Self::FindOverlaps { .. }
             | Self::ListUpdates { .. }
             | Self::DeleteTrashed { .. } => &[],
-            Self::Backup { volumes, .. } | Self::SnapshotUpdate { volumes, .. } => volumes,
+            Self::Backup { volumes, .. }
+            | Self::SnapshotUpdate { volumes, .. }
+            | Self::SnapshotForClient { volumes, .. } => volumes,
             Self::Fetch { destination, .. }
             | Self::Install { destination, .. }
             | Self::FetchPart { destination, .. }

@@ -4,6 +4,8 @@
 //! local `copy`, and uploads that later. These snapshots have a tag of their own and no place in the order of a claim's copies,
 //! so nothing takes one for the newest data.
 
+pub mod client;
+pub mod coordinator;
 pub(crate) mod copy;
 pub mod history;
 #[cfg(test)]

@@ -24,6 +24,7 @@ use sampan_pki::authority::LeafSpec;
 use sampan_pki::server::ServerPki;
 use sampan_pki::{CertificateInfo, Identity, NodeBinding};
 use sampan_util::{Shutdown, task};
+use sampan_volumes_backup::update::coordinator;
 use tokio::sync::watch;
 
 use crate::controlplane::ControlPlane;
@@ -227,6 +228,35 @@ impl Membership {
                         joined.kubelet.stream_path(&query.to_path()).await
                     }
                     ServerLocation::InProcess(plane) => plane.images.respond(&node, query).await,
+                }
+            })
+        })
+    }
+
+    pub(crate) fn update_coordinator(self: &Arc<Self>, node: &str) -> coordinator::Notify {
+        let membership = Arc::clone(self);
+        let node = node.to_owned();
+        Arc::new(move |notice| {
+            let membership = Arc::clone(&membership);
+            let node = node.clone();
+            Box::pin(async move {
+                match &membership.server {
+                    ServerLocation::InProcess(plane) => {
+                        plane.updates.before_start(&node, notice).await
+                    }
+                    ServerLocation::Remote(joined) => {
+                        let body = serde_json::json!(notice).to_string().into();
+                        Ok(joined
+                            .kubelet
+                            .raw(
+                                http::Method::POST,
+                                coordinator::PATH,
+                                "application/json",
+                                body,
+                            )
+                            .await?
+                            == "true")
+                    }
                 }
             })
         })

@@ -202,7 +202,9 @@ impl PreparedKubelet {
         let kubelet = Kubelet::new(
             self.settings.clone(),
             sampan_kubelet::KubeletDeps {
-                update_hook: Some(guard.into_hook()),
+                update_hook: Some(
+                    guard.into_hook(node.membership.update_coordinator(&node.identity.name)),
+                ),
                 lease_interval: lease_interval(node, &informers),
                 informers,
                 client: self.client.clone(),

@@ -31,6 +31,7 @@ const TABLE: &[(&str, &[&str])] = &[
         &[
             "get /sampan/v1/release/*",
             "get /sampan/v1/images",
+            "post /sampan/v1/updates",
             "create tokenreviews,subjectaccessreviews,localsubjectaccessreviews",
             "get,list,watch,create certificatesigningrequests",
             "create certificatesigningrequests/selfnodeclient",

@@ -48,6 +48,9 @@ pub(super) const CONTROLLER: Component = Component {
                 "get,list,watch,patch - persistentvolumes,nodes",
                 "list,watch - persistentvolumeclaims",
                 "list - pods",
+                // For the app of a Pod that gets a new image.
+                "list apps deployments,replicasets,statefulsets,daemonsets,controllerrevisions",
+                "list batch jobs,cronjobs",
                 "get,patch - namespaces kube-system",
                 EVENTS,
             ],
@@ -112,4 +115,8 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
     Ok(Some(
         Instance::new(run).with_metrics(move |out| exported.render(out)),
     ))
+}
+
+pub(crate) fn backup_controller_user() -> sampan_api::UserInfo {
+    sampan_api::UserInfo::authenticated(CONTROLLER.user().unwrap_or_default(), &[])
 }

@@ -95,7 +95,8 @@ pub struct ImageUse {
     pub claims: Vec<(String, PathBuf)>,
 }
 
-/// Calls the hook if the Pod can write to a claim on this node's disks. `image` is a local image's ID or digest.
+/// Calls the hook if the Pod can write to a claim on this node's disks, or perhaps to its app's database.
+/// `image` is a local image's ID or digest.
 pub(crate) async fn report(
     context: &Context,
     pod: &Arc<Pod>,
@@ -107,7 +108,9 @@ pub(crate) async fn report(
     let mut claims = writable_claims(pod, volumes);
     // CSI and NFS volumes are mounted there.
     claims.retain(|(_, path)| !path.starts_with(&context.dirs.pods));
-    let Some(hook) = context.update_hook.as_ref().filter(|_| !claims.is_empty()) else {
+    let may_change_data = !claims.is_empty()
+        || (run == RunKind::First && sampan_types::app::is_of_instance(&pod.metadata));
+    let Some(hook) = context.update_hook.as_ref().filter(|_| may_change_data) else {
         return;
     };
     let kind = pod::find_container(pod, &container.name).map(|(kind, _)| kind);

@@ -6,10 +6,12 @@ use anyhow::Context as _;
 
 use super::TaskRun;
 use super::update::{COPY_TIMEOUT, UpdateGuard, lock_namespace};
+use crate::Volume;
 use crate::fetch::Directory;
 use crate::repository::blocking;
 use crate::repository::control::Reserve;
 use crate::task::{Destination, Extent, Outcome};
+use crate::update::copy::Upload;
 use crate::update::history::{ImageHistory, Update, UpdateKind};
 
 /// For the copy of the data that an undo replaces. The owner waits for it, and can interrupt it.
@@ -36,6 +38,22 @@ impl TaskRun<'_> {
         })
     }
 
+    pub(super) async fn with_uploads(
+        &self,
+        names: &[String],
+    ) -> anyhow::Result<Vec<(Volume, Upload)>> {
+        let mut volumes = Vec::new();
+        for name in names {
+            let volume = self.own_volume(name).await?;
+            let claim = self
+                .client
+                .get(volume.claim.namespace(), &volume.claim.name)
+                .await?;
+            volumes.push((volume, self.guard().upload_for(&claim)));
+        }
+        Ok(volumes)
+    }
+
     pub(super) async fn snapshot_update(
         &self,
         names: &[String],
@@ -47,15 +65,7 @@ impl TaskRun<'_> {
         };
         let deadline = Instant::now() + limit;
         let guard = self.guard();
-        let mut volumes = Vec::new();
-        for name in names {
-            let volume = self.own_volume(name).await?;
-            let claim = self
-                .client
-                .get(volume.claim.namespace(), &volume.claim.name)
-                .await?;
-            volumes.push((volume, guard.upload_for(&claim)));
-        }
+        let volumes = self.with_uploads(names).await?;
 
         let (first, _) = volumes.first().context("no volume")?;
         let _lock = lock_namespace(&first.claim.namespace).await;

@@ -23,6 +23,7 @@ use crate::repository::blocking;
 use crate::repository::control::Control;
 use crate::static_volume::check_mounts;
 use crate::static_volume::excludes::Excludes;
+use crate::update::coordinator::Notify;
 use crate::update::copy::{CopyRun, CopySource, TOO_SLOW, Upload};
 use crate::update::history::{self, ContainerStart, ImageHistory, Update, UpdateKind};
 use crate::update::workload::{self, Images};
@@ -63,13 +64,14 @@ pub(super) async fn lock_namespace(namespace: &str) -> OwnedMutexGuard<()> {
 }
 
 impl UpdateGuard {
-    pub fn into_hook(self) -> UpdateHook {
+    pub fn into_hook(self, notify: Notify) -> UpdateHook {
         let guard = Arc::new(self);
         Arc::new(move |image_use: ImageUse| {
             let guard = Arc::clone(&guard);
+            let notify = Arc::clone(&notify);
             // A task, so that the copy keeps its lock if the Pod is deleted meanwhile.
             let task = sampan_util::task::spawn("update-snapshot", async move {
-                if let Err(error) = guard.before_start(&image_use).await {
+                if let Err(error) = guard.before_start(&image_use, &notify).await {
                     let message = format!(
                         "cannot record the image of container {}, so an update cannot be undone: {error:#}",
                         image_use.container
@@ -89,7 +91,7 @@ impl UpdateGuard {
         })
     }
 
-    fn recorder(&self) -> Recorder {
+    pub(super) fn recorder(&self) -> Recorder {
         Recorder::new(self.client.clone(), "volume-backup", &self.node)
     }
 
@@ -105,9 +107,8 @@ impl UpdateGuard {
         blocking(move || Ok(history::edit(&agent_dir, &claim, &path, change)?)).await
     }
 
-    async fn before_start(&self, image_use: &ImageUse) -> anyhow::Result<()> {
+    async fn before_start(&self, image_use: &ImageUse, notify: &Notify) -> anyhow::Result<()> {
         let deadline = Instant::now() + COPY_TIMEOUT;
-        let namespace = pod::namespace(&image_use.pod);
         let owner = owner_of(&image_use.pod);
         let start = ContainerStart {
             key: format!("{owner}/{}", image_use.container),
@@ -115,12 +116,25 @@ impl UpdateGuard {
             pod: pod::uid(&image_use.pod).to_owned(),
             run: image_use.run,
         };
+        let is_update = self.cover_own(image_use, start.clone(), deadline).await?;
+        self.cover_app(notify, image_use, &start, is_update, deadline)
+            .await
+    }
+
+    /// Copies the Pod's own volumes if this start begins an update, and returns whether it does.
+    async fn cover_own(
+        &self,
+        image_use: &ImageUse,
+        start: ContainerStart,
+        deadline: Instant,
+    ) -> anyhow::Result<bool> {
+        let namespace = pod::namespace(&image_use.pod);
         self.detect_retry(image_use, &start).await?;
         let claims = self
             .updated_by(namespace, &start, image_use.claims.clone())
             .await?;
         if claims.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
 
         // Another Pod may be taking the snapshot of this very update. Without the lock, no time is left for a copy.
@@ -163,7 +177,7 @@ impl UpdateGuard {
         }
         self.snapshot(volumes, &update, deadline, Control::default())
             .await
-            .map(drop)
+            .map(|_| true)
     }
 
     /// Makes this start a retry if the workload's other Pods all still have the version from before the last update.

@@ -114,7 +114,7 @@ impl Operator {
             }
             histories.push(known);
         }
-        let live = workload::images(objects.iter().filter(|object| workloads::is_top(object)));
+        let live = workload::images(objects.iter().filter(|object| workload::is_top(object)));
         let is_unknown = |claim: &ClaimHistory| {
             let mut updates = claim.history.updates.iter();
             !claim.has_opted_out
@@ -158,7 +158,7 @@ impl Operator {
             return Ok(None);
         };
         workloads::prepare(&mut plan, &objects)?;
-        self.check_images(request, &plan, &objects).await?;
+        self.check_images(request, &plan).await?;
 
         self.ask(question::render(
             request, &plan, &histories, &objects, &sharing,
@@ -230,7 +230,7 @@ impl Operator {
             UndoSubject::Workload(name) => {
                 let found = objects
                     .iter()
-                    .find(|object| workloads::is_top(object) && workload_of(object) == *name);
+                    .find(|object| workload::is_top(object) && workload_of(object) == *name);
                 let object = found
                     .with_context(|| format!("there is no {name} in namespace {namespace}"))?;
                 anyhow::ensure!(

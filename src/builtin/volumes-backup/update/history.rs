@@ -5,15 +5,18 @@
 
 mod file;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_kubelet::updates::RunKind;
 use serde::{Deserialize, Serialize};
 
+use super::client::ClientStart;
 use super::undo::is_named;
 use super::workload::{self, Images};
 use super::{ContainerImage, KEEP_LAST, RetentionClass, UNDO_SUFFIX};
+
 pub(crate) use file::{edit, remove_orphans};
 
 pub(super) const FORMAT: u64 = 1;
@@ -90,6 +93,9 @@ pub struct Update {
     pub(crate) is_live: bool,
     #[serde(skip_serializing_if = "Attempt::is_first")]
     pub(crate) attempt: Attempt,
+    /// The UIDs of the further Pods whose starts are part of it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) joined: BTreeSet<String>,
 }
 
 /// A container that is about to run.
@@ -119,6 +125,10 @@ impl Update {
         undo
     }
 
+    fn has_pod(&self, uid: &str) -> bool {
+        self.pod == uid || self.joined.contains(uid)
+    }
+
     fn class(&self) -> RetentionClass {
         RetentionClass::of(&self.id, Some(self))
     }
@@ -145,7 +155,7 @@ impl Update {
                 Some(old) => format!("from {old} to {new}"),
                 None => format!("to {new}"),
             });
-        Vec::from_iter(std::collections::BTreeSet::from_iter(changes)).join(", and ")
+        Vec::from_iter(BTreeSet::from_iter(changes)).join(", and ")
     }
 }
 
@@ -181,16 +191,14 @@ impl ImageHistory {
             return false;
         }
         if *run != RunKind::Adopted && self.is_new_version(start) {
-            let Some(last) = self.updates.last_mut() else {
+            let Some(last) = self.updates.last() else {
                 return false;
             };
             // The old Pod of a rolling update may restart beside the new one.
-            if *run == RunKind::Restart && last.pod != *pod && runs(&last.before, key, image) {
+            if *run == RunKind::Restart && !last.has_pod(pod) && runs(&last.before, key, image) {
                 return true;
             }
-            if continues(last, start, now) {
-                last.after.insert(key.clone(), image.clone());
-            } else {
+            if !self.join(start, now) {
                 return false;
             }
         }
@@ -213,6 +221,63 @@ impl ImageHistory {
         }
         self.images.insert(key.clone(), image.clone());
         true
+    }
+
+    /// Like [`Self::admit`], for a new image in a workload that reaches this volume's data only over the network.
+    pub(crate) fn admit_client(&mut self, client: &ClientStart, now: Timestamp) -> bool {
+        let start = client.container_start();
+        if client.may_be_retry {
+            self.record_unseen_rollback(&start);
+        }
+        if runs(&self.images, &start.key, &start.image) {
+            return true;
+        }
+        merge(
+            &mut self.images,
+            &Images::from_iter(
+                client
+                    .previous
+                    .clone()
+                    .map(|image| (start.key.clone(), image)),
+            ),
+        );
+        let has_joined = self.join(&start, now);
+        if has_joined {
+            self.images.insert(start.key, start.image);
+        }
+        has_joined
+    }
+
+    /// Adds a start to the last update if it belongs to that.
+    fn join(&mut self, start: &ContainerStart, now: Timestamp) -> bool {
+        let goes_back = self
+            .updates
+            .iter()
+            .any(|update| runs(&update.before, &start.key, &start.image));
+        let is_part = |last: &&mut Update| {
+            continues(last, start, now)
+                && (last.kind != UpdateKind::Rollback || goes_back || last.has_pod(&start.pod))
+        };
+        let Some(last) = self.updates.last_mut().filter(is_part) else {
+            return false;
+        };
+        if let Some(previous) = self.images.get(&start.key) {
+            last.before
+                .entry(start.key.clone())
+                .or_insert_with(|| previous.clone());
+        }
+        last.after.insert(start.key.clone(), start.image.clone());
+        if last.pod != start.pod {
+            last.joined.insert(start.pod.clone());
+        }
+        true
+    }
+
+    /// The update of which this start is a part.
+    pub(crate) fn update_of(&self, start: &ContainerStart) -> Option<&Update> {
+        self.updates.last().filter(|last| {
+            last.has_pod(&start.pod) && last.changes().any(|(key, _)| *key == start.key)
+        })
     }
 
     /// Whether a Job runs the last update's image again, while the app itself still has the old version, as after a failed Helm hook.
@@ -335,7 +400,7 @@ impl ImageHistory {
         let is_again = start.run == RunKind::First
             && last.kind == UpdateKind::Update
             && !last.pod.is_empty()
-            && last.pod != start.pod
+            && !last.has_pod(&start.pod)
             && runs(&last.after, &start.key, &start.image);
         last.before
             .get(&start.key)
@@ -444,7 +509,7 @@ fn continues(last: &Update, start: &ContainerStart, now: Timestamp) -> bool {
         return false;
     }
     let is_recent = now.duration_since(last.time).abs() < JOIN_WINDOW;
-    if last.pod == start.pod {
+    if last.has_pod(&start.pod) {
         return is_recent || start.run == RunKind::First;
     }
     // A CronJob gets the same version only with its next run.

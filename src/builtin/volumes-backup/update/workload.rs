@@ -134,3 +134,23 @@ pub(crate) fn advice(object: &Value) -> Option<String> {
         object.namespace()
     ))
 }
+
+/// Whether no other workload has made it.
+pub(crate) fn is_top(object: &Value) -> bool {
+    workload_of(object) == format!("{}/{}", object.text("kind"), object.name())
+}
+
+/// Whether a container of a Pod or workload can write to a claim.
+pub(crate) fn writes_to_claim(object: &Value, claim: &str) -> bool {
+    let spec = pod_spec(object);
+    let mut names = volumes_with_claim(object, claim);
+    names.retain(|name| {
+        !spec.list("volumes").iter().any(|volume| {
+            volume["name"] == *name && volume["persistentVolumeClaim"]["readOnly"] == true
+        })
+    });
+    let containers = CONTAINER_LISTS.iter().flat_map(|list| spec.list(list));
+    containers
+        .flat_map(|container| container.list("volumeMounts"))
+        .any(|mount| names.contains(&mount.text("name")) && mount["readOnly"] != true)
+}

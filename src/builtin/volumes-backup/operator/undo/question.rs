@@ -8,10 +8,9 @@ use serde_json::Value;
 
 use super::UndoRequest;
 use super::sharing::Sharing;
-use super::workloads::is_top;
 use crate::update::history::{Attempt, UpdateKind};
 use crate::update::undo::{ClaimHistory, UndoPlan, UndoSubject, candidates, is_redo};
-use crate::update::workload;
+use crate::update::workload::{self, is_top};
 
 /// A line for each change that `--before` can name, the newest first, except those that are `planned`.
 pub(super) fn choices(

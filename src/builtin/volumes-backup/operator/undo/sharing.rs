@@ -7,10 +7,10 @@ use sampan_types::app::{App, AppKind, workload_of};
 use serde_json::Value;
 
 use super::UndoRequest;
-use super::workloads::is_top;
 use crate::Volume;
 use crate::plan::users::VolumeUser;
 use crate::update::undo::{UndoPlan, UndoSubject};
+use crate::update::workload::is_top;
 
 #[derive(Debug, thiserror::Error)]
 #[error(

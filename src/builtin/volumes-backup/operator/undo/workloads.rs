@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::operator::{Operator, UndoRequest};
 use crate::update::undo::{UndoPlan, UpdateChoice};
-use crate::update::workload;
+use crate::update::workload::{self, is_top};
 
 /// Each before the kinds that it makes.
 const KINDS: [&str; 7] = [
@@ -27,11 +27,6 @@ const KINDS: [&str; 7] = [
 ];
 const TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Whether no other workload has made it.
-pub(super) fn is_top(object: &Value) -> bool {
-    workload_of(object) == format!("{}/{}", object.text("kind"), object.name())
-}
 
 /// Fails if a workload would not take its earlier images. Adds the Jobs that have to be created again.
 pub(super) fn prepare(plan: &mut UndoPlan, objects: &[Value]) -> anyhow::Result<()> {
@@ -146,25 +141,30 @@ impl Operator {
         Ok(objects)
     }
 
+    /// Also the ControllerRevisions, each in the shape of a Deployment's revision.
+    pub(crate) async fn workloads_with_revisions(
+        &self,
+        namespace: &str,
+    ) -> anyhow::Result<Vec<Value>> {
+        let mut objects = self.workloads(namespace).await?;
+        for mut revision in self
+            .list_json("ControllerRevision", namespace, &ListParams::default())
+            .await?
+        {
+            revision["kind"] = "ReplicaSet".into();
+            revision["spec"] = revision["data"]["spec"].take();
+            objects.push(revision);
+        }
+        Ok(objects)
+    }
+
     /// Checks the images that nodes have reported against the workloads and their revisions.
     pub(super) async fn check_images(
         &self,
         request: &UndoRequest,
         plan: &UndoPlan,
-        objects: &[Value],
     ) -> anyhow::Result<()> {
-        let mut revisions = self
-            .list_json(
-                "ControllerRevision",
-                &request.namespace,
-                &ListParams::default(),
-            )
-            .await?;
-        // Each gets the shape of a Deployment's revision.
-        for revision in &mut revisions {
-            revision["kind"] = "ReplicaSet".into();
-            revision["spec"] = revision["data"]["spec"].clone();
-        }
+        let objects = self.workloads_with_revisions(&request.namespace).await?;
         let id = plan
             .updates
             .values()
@@ -178,7 +178,6 @@ impl Operator {
             );
             let own = objects
                 .iter()
-                .chain(&revisions)
                 .filter(|object| workload_of(object) == workload::of_key(key));
             let named =
                 Vec::from_iter(own.flat_map(|object| workload::images([object]).into_values()));

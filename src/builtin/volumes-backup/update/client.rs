@@ -1,0 +1,187 @@
+//! Decides whether a container's start is an update for the other volumes of its app, such as its database's. Pure.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use sampan_api::json::Json as _;
+use sampan_kubelet::updates::RunKind;
+use sampan_types::app::{App, AppKind, workload_of};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::ContainerImage;
+use super::history::ContainerStart;
+use super::workload::{self, is_top};
+
+/// What a node tells a server before it starts a container.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct StartNotice {
+    pub(crate) namespace: String,
+    pub(crate) pod: String,
+    pub(crate) container: String,
+    pub(crate) image: ContainerImage,
+    /// The ID of the update, if the history of one of the Pod's own volumes shows one.
+    pub(crate) update: Option<String>,
+    /// The container's earlier image in that history.
+    pub(crate) previous: Option<ContainerImage>,
+    /// How long the node waits. With 0, it only asks whether there is anything to wait for.
+    pub(crate) wait_seconds: u32,
+}
+
+/// A new image in a workload that does not mount the volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ClientStart {
+    /// The ID of the update.
+    pub(crate) id: String,
+    pub(crate) key: String,
+    pub(crate) image: ContainerImage,
+    pub(crate) previous: Option<ContainerImage>,
+    /// The Pod's UID.
+    pub(crate) pod: String,
+    /// The old version has run until now, even if the volume's history ends with this image.
+    pub(crate) may_be_retry: bool,
+    /// The image may start at this time, so a later copy is not from before it.
+    pub(crate) not_after: Timestamp,
+}
+
+impl ClientStart {
+    pub(crate) fn container_start(&self) -> ContainerStart {
+        ContainerStart {
+            key: self.key.clone(),
+            image: self.image.clone(),
+            pod: self.pod.clone(),
+            run: RunKind::First,
+        }
+    }
+}
+
+/// The start, and those of `claims` that need a snapshot before it. `objects` are the namespace's workloads, Pods and revisions.
+pub(crate) fn plan<'a>(
+    notice: &StartNotice,
+    node: &str,
+    objects: &[Value],
+    claims: &[&'a str],
+) -> Option<(ClientStart, BTreeSet<&'a str>)> {
+    let pods = || objects.iter().filter(|object| object["kind"] == "Pod");
+    // A node speaks only for its own Pods, and for the images that those name.
+    let pod = pods().find(|pod| pod.name() == notice.pod && pod["spec"]["nodeName"] == node)?;
+    let name = workload_of(pod);
+    let key = format!("{name}/{}", notice.container);
+    workload::images([pod])
+        .get(&key)
+        .filter(|named| named.name == notice.image.name)?;
+    let tops = || objects.iter().filter(|object| is_top(object));
+    let own = tops().find(|object| workload_of(object) == name)?;
+    let app = App::of(own);
+
+    let is_others = |claim: &&str| {
+        !workload::writes_to_claim(own, claim)
+            && tops().any(|other| App::of(other) == app && workload::writes_to_claim(other, claim))
+    };
+    let claims = BTreeSet::from_iter(claims.iter().copied().filter(is_others));
+    if app.kind != AppKind::Instance || claims.is_empty() {
+        return None;
+    }
+
+    let peers = Vec::from_iter(
+        pods().filter(|peer| workload_of(peer) == name && peer.name() != pod.name()),
+    );
+    let mut alike = peers
+        .iter()
+        .filter(|peer| revision_of(peer) == revision_of(pod));
+    let may_be_retry = alike.clone().count() == 0 && (notice.update.is_some() || !peers.is_empty());
+    let previous = match notice.update {
+        Some(_) => notice.previous.clone(),
+        None if alike.any(|peer| peer["status"]["phase"] == "Running") => return None,
+        None => {
+            Some(replaced_image(own, &key, objects).filter(|old| old.name != notice.image.name)?)
+        }
+    };
+    let start = ClientStart {
+        key,
+        image: notice.image.clone(),
+        previous,
+        pod: pod.text("metadata.uid").to_owned(),
+        may_be_retry,
+        ..ClientStart::default()
+    };
+    Some((start, claims))
+}
+
+fn revision_of(pod: &Value) -> [&str; 2] {
+    [
+        "metadata.labels.pod-template-hash",
+        "metadata.labels.controller-revision-hash",
+    ]
+    .map(|label| pod.text(label))
+}
+
+/// A container's image in the revision that a rollout is replacing. A Pod that starts after the rollout's end is no update.
+fn replaced_image(own: &Value, key: &str, objects: &[Value]) -> Option<ContainerImage> {
+    let is_rolling = match own.text("kind") {
+        "Deployment" => own.condition("Progressing")?["reason"] != "NewReplicaSetAvailable",
+        "StatefulSet" => own["status"]["currentRevision"] != own["status"]["updateRevision"],
+        _ => false,
+    };
+    let number = |revision: &Value| {
+        revision["revision"].as_i64().or_else(|| {
+            revision
+                .annotation("deployment.kubernetes.io/revision")?
+                .parse()
+                .ok()
+        })
+    };
+    let mut revisions = Vec::from_iter(objects.iter().filter(|object| {
+        object["kind"] == "ReplicaSet" && workload_of(object) == workload_of(own)
+    }));
+    revisions.sort_by_key(|revision| number(revision));
+    workload::images(revisions.into_iter().nth_back(1))
+        .remove(key)
+        .filter(|_| is_rolling)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_rollout_of_another_image_covers_the_database_of_its_own_app() {
+        for (old, reason, release, node, expected) in [
+            ("web:1", "ReplicaSetUpdated", "photos", "pi", true),
+            ("web:2", "ReplicaSetUpdated", "photos", "pi", false),
+            ("web:1", "NewReplicaSetAvailable", "photos", "pi", false),
+            ("web:1", "ReplicaSetUpdated", "other", "pi", false),
+            ("web:1", "ReplicaSetUpdated", "photos", "stranger", false),
+        ] {
+            let spec = |image: &str| json!({"nodeName": "pi", "containers": [{"name": "app", "image": image, "volumeMounts": [{"name": "data"}]}]});
+            let top = |name: &str, release: &str| json!({"name": name, "annotations": {"meta.helm.sh/release-name": release}});
+            let made = |kind: &str, name: &str| json!({"name": "p", "labels": {"pod-template-hash": "2"}, "ownerReferences": [{"kind": kind, "name": name, "controller": true}]});
+            let revision = |number: u8, image: &str| json!({"kind": "ReplicaSet", "revision": number, "metadata": made("Deployment", "web"), "spec": {"template": {"spec": spec(image)}}});
+            let database = json!({"template": {"spec": spec("db")}, "volumeClaimTemplates": [{"metadata": {"name": "data"}}]});
+            let objects = [
+                json!({"kind": "Deployment", "metadata": top("web", "photos"), "status": {"conditions": [{"type": "Progressing", "reason": reason}]}}),
+                json!({"kind": "StatefulSet", "metadata": top("db", release), "spec": database}),
+                json!({"kind": "Pod", "metadata": made("ReplicaSet", "web-2"), "spec": spec("web:2")}),
+                revision(10, "web:2"),
+                revision(9, old),
+            ];
+            let notice = StartNotice {
+                pod: "p".into(),
+                container: "app".into(),
+                image: ContainerImage::named("web:2"),
+                ..StartNotice::default()
+            };
+            let planned = plan(&notice, node, &objects, &["data-db-0", "unused"])
+                .map(|(start, claims)| (start.previous, claims));
+            assert_eq!(
+                planned,
+                expected.then(|| (Some(ContainerImage::named(old)), ["data-db-0"].into())),
+                "{old} {reason} {release} {node}"
+            );
+        }
+    }
+}

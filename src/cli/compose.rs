@@ -111,6 +111,7 @@ impl Invocation<'_> {
             | Action::Start
             | Action::Restart
             | Action::Undo
+            | Action::Restore
             | Action::Ps
             | Action::Logs
             | Action::Exec => match load::load(&self.files) {
@@ -207,11 +208,20 @@ impl Invocation<'_> {
             }
             Action::Down => return Ok(session.down(project, &self.down_options(project)).await?),
             Action::Undo => {
+                let app = session.app().await?;
+                let mut request = crate::undo::request_for_app(
+                    self.arguments,
+                    &app,
+                    &format!("sampan compose -p {} undo", app.app.name),
+                )?;
+                request.is_strict = false;
+                return Ok(session.undo(project, request).await?);
+            }
+            Action::Restore => {
                 return Ok(session
-                    .undo(
+                    .restore(
                         project,
-                        crate::undo::choice(self.arguments),
-                        crate::undo::included(self.arguments),
+                        &crate::app::restore_request(self.arguments, &session.app().await?)?,
                     )
                     .await?);
             }

@@ -2,6 +2,7 @@
 
 mod action;
 mod agent;
+mod app;
 mod backup;
 mod certificate;
 mod check;
@@ -136,6 +137,11 @@ static COMMANDS: &[Subcommand] = &[
         name: "restore",
         cli: restore::cli,
         run: restore::run,
+    },
+    Subcommand {
+        name: "app",
+        cli: app::cli,
+        run: app::run,
     },
     Subcommand {
         name: "volume",

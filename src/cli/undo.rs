@@ -7,7 +7,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_client::Client;
 use sampan_diagnose::Subject;
 use sampan_diagnose::kind::{Kind, SubjectError, check_name};
-use sampan_volumes_backup::operator::{Operator, UndoRequest};
+use sampan_types::app::AppKind;
+use sampan_volumes_backup::operator::{AppContents, Operator, UndoRequest};
 use sampan_volumes_backup::update::undo::{UndoSubject, UpdateChoice};
 
 use crate::connection::{self, SERVER_OPTIONS};
@@ -20,6 +21,7 @@ const NAMESPACE: &str = "namespace";
 const REDO: &str = "redo";
 const BEFORE: &str = "before";
 const INCLUDE: &str = "include";
+const EXCLUDE: &str = "exclude";
 const YES: &str = "yes";
 
 pub(crate) fn cli() -> Command {
@@ -46,22 +48,32 @@ fn name_option(id: &'static str, value_name: &'static str) -> Arg {
         .value_parser(|text: &str| check_name(text).map(str::to_owned))
 }
 
-/// The flags that `sampan compose undo` has too.
-pub(crate) fn arguments() -> [Arg; 4] {
+/// The flags of every undo.
+pub(crate) fn arguments() -> [Arg; 5] {
     let flag = |id: &'static str| Arg::new(id).long(id).action(ArgAction::SetTrue);
     [
         flag(REDO).help("Undo the last undo"),
         name_option(BEFORE, "UPDATE")
             .conflicts_with(REDO)
             .help("Return to before an earlier update, which the question names"),
-        Arg::new(INCLUDE)
-            .long(INCLUDE)
-            .value_name("CLAIM|DIRECTORY")
-            .action(ArgAction::Append)
-            .value_parser(claim_or_directory)
-            .help("Also take back this volume, although another app can write to it"),
+        include_argument(),
+        volume_option(EXCLUDE)
+            .help("Leave this volume as it is; `app undo` also takes a workload as KIND/NAME"),
         flag(YES).short('y').help("Do not ask for confirmation"),
     ]
+}
+
+fn volume_option(id: &'static str) -> Arg {
+    Arg::new(id)
+        .long(id)
+        .value_name("VOLUME")
+        .action(ArgAction::Append)
+}
+
+pub(crate) fn include_argument() -> Arg {
+    volume_option(INCLUDE).help(
+        "Also take back this volume, claim or directory, although another app can write to it",
+    )
 }
 
 /// Makes a directory absolute. The name of a claim has no slash.
@@ -80,13 +92,69 @@ fn claim_or_directory(text: &str) -> std::io::Result<String> {
     Ok(path.display().to_string())
 }
 
-pub(crate) fn included(matches: &ArgMatches) -> Vec<String> {
-    matches
-        .get_many(INCLUDE)
-        .into_iter()
-        .flatten()
-        .cloned()
+fn values<'a>(matches: &'a ArgMatches, id: &str) -> impl Iterator<Item = &'a String> {
+    matches.get_many(id).into_iter().flatten()
+}
+
+/// The claims or absolute directories that the owner means. An app's volumes also go by their titles.
+fn volumes<'a>(
+    texts: impl Iterator<Item = &'a String>,
+    app: Option<&AppContents>,
+) -> std::io::Result<Vec<String>> {
+    let resolve = |text: &String| match app
+        .iter()
+        .flat_map(|app| &app.claims)
+        .find(|(_, title)| *title == text)
+    {
+        Some((claim, _)) => Ok(claim.clone()),
+        None => claim_or_directory(text),
+    };
+    texts.map(resolve).collect()
+}
+
+pub(crate) fn included(
+    matches: &ArgMatches,
+    app: Option<&AppContents>,
+) -> std::io::Result<Vec<String>> {
+    volumes(values(matches, INCLUDE), app)
+}
+
+/// For the command that continues an interrupted one.
+fn exclusions(matches: &ArgMatches) -> String {
+    values(matches, EXCLUDE)
+        .map(|text| format!(" --{EXCLUDE}='{}'", text.replace('\'', r"'\''")))
         .collect()
+}
+
+/// The undo of a whole app, by `command`.
+pub(crate) fn request_for_app(
+    matches: &ArgMatches,
+    contents: &AppContents,
+    command: &str,
+) -> std::io::Result<UndoRequest> {
+    let mut excluded = Vec::from_iter(values(matches, EXCLUDE));
+    let subject = if contents.app.kind == AppKind::ComposeProject {
+        UndoSubject::Project
+    } else {
+        let mut workloads = contents.workloads.clone();
+        workloads.retain(|name| !excluded.iter().any(|text| text.eq_ignore_ascii_case(name)));
+        excluded.retain(|text| {
+            !contents
+                .workloads
+                .iter()
+                .any(|name| text.eq_ignore_ascii_case(name))
+        });
+        UndoSubject::App(contents.app.clone(), workloads)
+    };
+    Ok(UndoRequest {
+        namespace: contents.app.namespace.clone(),
+        subject,
+        choice: choice(matches),
+        included: included(matches, Some(contents))?,
+        excluded: volumes(excluded.into_iter(), Some(contents))?,
+        is_strict: true,
+        command: format!("{command}{}", exclusions(matches)),
+    })
 }
 
 pub(crate) fn choice(matches: &ArgMatches) -> UpdateChoice {
@@ -116,11 +184,13 @@ fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
         _ => anyhow::bail!(expected),
     };
     Ok(UndoRequest {
-        command: format!("sampan undo {}", named.arguments()),
+        command: format!("sampan undo {}{}", named.arguments(), exclusions(matches)),
         namespace: named.namespace,
         subject,
         choice: choice(matches),
-        included: included(matches),
+        included: included(matches, None)?,
+        excluded: volumes(values(matches, EXCLUDE), None)?,
+        is_strict: false,
     })
 }
 
@@ -131,16 +201,26 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     connection::block_on(async {
         let client = Client::new(Arc::new(connection::admin(&settings, "undo")?));
         let operator = Operator::new(client, settings.clone(), terminal.clone());
-        let undo = async {
-            if let Some(confirmed) = operator.confirm_undo(&request).await? {
-                let summary = request.choice.summary(&confirmed.plan);
-                let restored = operator.undo(&request, confirmed).await?;
-                operator.back_up_undone(&restored).await;
-                terminal.clear();
-                print::say(summary);
-            }
-            anyhow::Ok(())
-        };
-        volume::run_or_abandon(&operator, &terminal, undo).await
+        volume::run_or_abandon(
+            &operator,
+            &terminal,
+            execute(&operator, &terminal, &request),
+        )
+        .await
     })
+}
+
+pub(crate) async fn execute(
+    operator: &Operator,
+    terminal: &Terminal,
+    request: &UndoRequest,
+) -> anyhow::Result<()> {
+    if let Some(confirmed) = operator.confirm_undo(request).await? {
+        let summary = request.choice.summary(&confirmed.plan);
+        let restored = operator.undo(request, confirmed).await?;
+        operator.back_up_undone(&restored).await;
+        terminal.clear();
+        print::say(summary);
+    }
+    Ok(())
 }

@@ -189,6 +189,10 @@ fn promote_command() -> Command {
 
 /// A subcommand with the options that all of them have.
 fn subcommand(action: Action) -> Command {
+    command_with_options(action.name())
+}
+
+pub(crate) fn command_with_options(name: &'static str) -> Command {
     let namespace = name_option(NAMESPACE, "NAMESPACE")
         .short('n')
         .help("Namespace of the claim [default: default; all if no claim is named]");
@@ -199,7 +203,7 @@ fn subcommand(action: Action) -> Command {
         .value_parser(["text", "json"])
         .default_value("text")
         .help("Output format");
-    local_command(action.name(), SERVER_OPTIONS)
+    local_command(name, SERVER_OPTIONS)
         // Here -o is not k3s's --write-kubeconfig.
         .mut_arg("write-kubeconfig", |argument| argument.short(None))
         .args([namespace, output])
@@ -230,7 +234,7 @@ fn claims_argument() -> Arg {
         .help("PersistentVolumeClaims [default: all]")
 }
 
-fn yes_argument() -> Arg {
+pub(crate) fn yes_argument() -> Arg {
     flag(YES).short('y').help("Do not ask for confirmation")
 }
 
@@ -498,24 +502,7 @@ impl Invocation<'_> {
             )
         };
         self.show(json!(captured), captured.iter().map(line));
-        for (one, why) in captured
-            .iter()
-            .filter_map(|one| Some((one, one.warning.as_ref()?)))
-        {
-            print::warn(format_args!(
-                "sampan: warning: the snapshot of {} is live, not of one instant: {why}",
-                one.snapshot.host
-            ));
-        }
-        for taken in &captured {
-            let claim = &taken.snapshot.host;
-            if let Some((newer, (namespace, name))) =
-                taken.newer_snapshot.as_ref().zip(claim.split_once('/'))
-            {
-                let advice = newer.advice(namespace, name);
-                print::warn(format_args!("sampan: warning: claim {claim}: {advice}"));
-            }
-        }
+        warn_of_doubtful(&captured);
         errors
             .iter()
             .for_each(|error| print::warn(format_args!("sampan: {error}")));
@@ -669,6 +656,28 @@ pub(crate) async fn warn_of_uncovered(
         }
     }
     Ok(())
+}
+
+/// Names the snapshots that are live, and the volumes that are behind their backups.
+pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup::task::Captured]) {
+    for (one, why) in captured
+        .iter()
+        .filter_map(|one| Some((one, one.warning.as_ref()?)))
+    {
+        print::warn(format_args!(
+            "sampan: warning: the snapshot of {} is live, not of one instant: {why}",
+            one.snapshot.host
+        ));
+    }
+    for taken in captured {
+        let claim = &taken.snapshot.host;
+        if let Some((newer, (namespace, name))) =
+            taken.newer_snapshot.as_ref().zip(claim.split_once('/'))
+        {
+            let advice = newer.advice(namespace, name);
+            print::warn(format_args!("sampan: warning: claim {claim}: {advice}"));
+        }
+    }
 }
 
 #[cfg(test)]

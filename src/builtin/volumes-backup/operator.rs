@@ -1,5 +1,6 @@
 //! What `sampan volume` does, as the administrator. Each command waits for its tasks, and can be run again after an interruption.
 
+mod app;
 mod choice;
 mod create;
 mod fill;
@@ -20,7 +21,7 @@ mod undo;
 mod users;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -44,8 +45,10 @@ use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 use crate::repository::{Repository, blocking};
 
+pub use crate::plan::apps::AppContents;
 pub use crate::plan::namespace::SavedNamespace;
 pub use crate::plan::selection::Selection;
+pub use app::RestoreRequest;
 pub use namespace::RestoredNamespace;
 pub use protect::Protection;
 pub use undo::{ConfirmedUndo, UndoRequest};
@@ -94,6 +97,8 @@ pub struct Operator {
     settings: Settings,
     console: Arc<dyn Console>,
     asks_first: bool,
+    /// The app that is being restored. That always asks, and calls volumes by their titles.
+    app: OnceLock<AppContents>,
     /// The node and ID of the task that is awaited.
     awaited: Mutex<Option<(String, String)>>,
     hold: Mutex<Option<hold::Hold>>,
@@ -118,6 +123,7 @@ impl Operator {
             settings,
             console,
             asks_first: true,
+            app: OnceLock::new(),
             awaited: Mutex::default(),
             hold: Mutex::default(),
         }
@@ -248,7 +254,20 @@ impl Operator {
         let (mut captured, mut errors, mut tried) = (Vec::new(), Vec::new(), Vec::new());
         for volume in if claims.is_empty() { &all } else { &wanted } {
             if !tried.contains(&volume.name) {
-                let group = group_of(volume, &all, &self.pods(&volume.claim.namespace).await?);
+                let mut group = group_of(volume, &all, &self.pods(&volume.claim.namespace).await?);
+                if chosen.contains(&volume.claim) {
+                    // What was restored together is of one instant again.
+                    let tied = names(&group);
+                    group.extend(
+                        all.iter()
+                            .filter(|other| {
+                                other.node == volume.node
+                                    && chosen.contains(&other.claim)
+                                    && !tied.contains(&other.name)
+                            })
+                            .cloned(),
+                    );
+                }
                 tried.extend(names(&group));
                 match self.capture(&group, chosen).await {
                     Ok(more) => captured.extend(more),
@@ -433,7 +452,7 @@ impl Operator {
     }
 
     async fn confirm(&self, question: String) -> anyhow::Result<()> {
-        if !self.asks_first {
+        if !self.asks_first && self.app.get().is_none() {
             return Ok(());
         }
         self.ask(question).await
@@ -494,7 +513,13 @@ impl Operator {
                     path: Some(path), ..
                 },
             ) => format!("{path} from {}", self.console.describe(snapshot)),
-            Source::Snapshot(snapshot, _) => self.console.describe(snapshot),
+            Source::Snapshot(snapshot, _) => {
+                let title = self.app.get().and_then(|app| app.title_of(&snapshot.host));
+                self.console.describe(&Snapshot {
+                    host: title.unwrap_or(&snapshot.host).clone(),
+                    ..snapshot.clone()
+                })
+            }
             Source::Trash(entry) if entry.unclaimed_path.is_some() => format!(
                 "the unclaimed data of {} from {}:{}",
                 entry.claim,

@@ -2,6 +2,7 @@
 
 use sampan_types::keys;
 
+pub(crate) mod apps;
 pub(crate) mod dating;
 pub(crate) mod deleted;
 pub(crate) mod history;
@@ -13,6 +14,7 @@ pub(crate) mod protection;
 pub(crate) mod relocate;
 pub(crate) mod restore;
 pub(crate) mod retention;
+pub(crate) mod runs;
 pub(crate) mod selection;
 pub(crate) mod source;
 #[cfg(test)]

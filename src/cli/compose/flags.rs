@@ -38,6 +38,7 @@ actions! {
         Run = "run",
         Pull = "pull",
         Undo = "undo",
+        Restore = "restore",
         Config = "config",
         Convert = "convert",
     }
@@ -124,6 +125,7 @@ pub(crate) fn cli() -> Command {
             run(),
             pull(),
             undo(),
+            restore(),
             config(),
             convert(),
         ])
@@ -336,6 +338,14 @@ fn pull() -> Command {
         flag("quiet", "Print no progress").short('q'),
         node(),
     ])
+}
+
+fn restore() -> Command {
+    subcommand(
+        Action::Restore,
+        "Bring back the data of the last backup, and set the present data aside",
+    )
+    .args(crate::app::restore_arguments())
 }
 
 fn undo() -> Command {

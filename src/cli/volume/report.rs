@@ -92,7 +92,7 @@ pub(super) fn volume_json((volume, frequency): &(Volume, Frequency)) -> Value {
     })
 }
 
-pub(super) fn snapshot_table(snapshots: &[Snapshot]) -> Vec<String> {
+pub(crate) fn snapshot_table(snapshots: &[Snapshot]) -> Vec<String> {
     let row = |one: &Snapshot| {
         let time = format!("{:.0}", one.time);
         let age = if one.is_misdated {

@@ -46,11 +46,12 @@ use sampan_diagnose::{LocalNode, Source};
 use sampan_volumes_backup::operator::{Console, Operator};
 use sampan_volumes_backup::repository::control::Progress;
 
+use self::error::Result;
+
 pub use sampan_kubelet::images::inspect::PullPolicy;
 
 pub use self::down::DownOptions;
 pub use self::error::CommandError;
-use self::error::Result;
 pub use self::exec::ExecOptions;
 pub use self::facts::convert_offline;
 pub use self::lifecycle::StartOptions;
@@ -85,6 +86,10 @@ pub struct Session {
 }
 
 impl Session {
+    pub fn operator(&self) -> &Operator {
+        &self.operator
+    }
+
     pub fn new(access: ClusterAccess, project_name: &str, console: Arc<dyn Console>) -> Self {
         let client = Client::new(Arc::new(access.transport.clone()));
         let operator = Operator::new(client, access.settings.clone(), Arc::clone(&console));

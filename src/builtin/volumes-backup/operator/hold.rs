@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::objects::controller_of;
 use sampan_client::pod::{self, node_of};
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, Waiter, optional};
 use sampan_types::keys;
@@ -269,7 +270,11 @@ impl Operator {
         let namespace = hold.record.namespace.clone();
         let mut pods = self.pods(&namespace).await?;
         pods.retain(|pod| uses_any(pod, volumes));
-        hold.record.had_pods |= !pods.is_empty();
+        // An app's Job gets no new Pod that could be awaited.
+        hold.record.had_pods |= pods.iter().any(|pod| {
+            self.app.get().is_none()
+                || controller_of(&pod.metadata).is_none_or(|owner| owner.kind != "Job")
+        });
         for pod in &pods {
             hold.remember_if_bare(pod);
         }

@@ -48,7 +48,19 @@ impl Operator {
             self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
                 .await?;
         }
-        let (others, _) = self.describe_other_users(&volumes).await?;
+        let (mut others, _) = self.describe_other_users(&volumes).await?;
+        for (volume, source) in plan.iter().filter(|(volume, _)| {
+            selection.is_newest() && !volume.awaits_recovery() && self.app.get().is_none()
+        }) {
+            if let Some(snapshot) = source.snapshot()
+                && self.last_update(volume).await > Some(snapshot.time)
+            {
+                others += &format!(
+                    "\nClaim {} has a newer snapshot from before an update; see `sampan volume snapshots`, or use `sampan undo`.",
+                    volume.claim.name
+                );
+            }
+        }
         self.confirm(self.question(plan, &others)).await?;
 
         let names = Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str()));

@@ -131,7 +131,11 @@ impl Operator {
         self.create_from(&copies, chosen, new, node).await
     }
 
-    async fn copies(&self, claims: &[ObjectKey], selection: &Selection) -> anyhow::Result<Copies> {
+    pub(super) async fn copies(
+        &self,
+        claims: &[ObjectKey],
+        selection: &Selection,
+    ) -> anyhow::Result<Copies> {
         let mut copies = Copies::default();
         if !selection.needs_snapshot() {
             copies.trash = self.trash(claims).await?;

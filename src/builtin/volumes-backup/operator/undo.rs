@@ -6,15 +6,17 @@
 mod backup;
 mod images;
 mod question;
-mod sharing;
+pub(super) mod sharing;
 mod workloads;
+
+use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::Timestamp;
 use sampan_api::json::Json as _;
 use sampan_client::{ListParams, ObjectKey};
-use sampan_types::app::workload_of;
+use sampan_types::app::{App, workload_of};
 use sampan_types::backup::Consistency;
 use serde_json::Value;
 
@@ -24,7 +26,7 @@ use crate::Volume;
 use crate::repository::blocking;
 use crate::task::Action;
 use crate::update::history::{Update, UpdateKind};
-use crate::update::undo::{self, ClaimHistory, UndoPlan, UndoSubject, UpdateChoice};
+use crate::update::undo::{self, ClaimHistory, UndoError, UndoPlan, UndoSubject, UpdateChoice};
 use crate::update::{has_opted_out, workload};
 
 /// The arguments of an undo.
@@ -34,6 +36,10 @@ pub struct UndoRequest {
     pub choice: UpdateChoice,
     /// The claims or absolute directories that go back although other apps can write to them.
     pub included: Vec<String>,
+    /// The claims or absolute directories that stay as they are.
+    pub excluded: Vec<String>,
+    /// A live snapshot is used only if it is included.
+    pub is_strict: bool,
     /// The command line without the choice.
     pub command: String,
 }
@@ -43,6 +49,25 @@ impl UndoRequest {
         self.included
             .iter()
             .any(|name| sharing::is_named(volume, name))
+    }
+
+    fn excluded_claims(
+        &self,
+        claims: &[PersistentVolumeClaim],
+        volumes: &[Volume],
+    ) -> anyhow::Result<BTreeSet<String>> {
+        let keys = Vec::from_iter(claims.iter().map(|claim| ObjectKey::of(&claim.metadata)));
+        let find = |name: &String| {
+            let is_meant = |key: &&ObjectKey| {
+                key.name == *name
+                    || volumes
+                        .iter()
+                        .any(|volume| volume.claim == **key && sharing::is_named(volume, name))
+            };
+            let found = keys.iter().find(is_meant).map(|key| key.name.clone());
+            found.with_context(|| format!("nothing was changed: --exclude {name:?} names no workload or volume of this undo; see `sampan app list`"))
+        };
+        self.excluded.iter().map(find).collect()
     }
 
     fn command_with_choice(&self) -> String {
@@ -94,10 +119,14 @@ impl Operator {
 
         let mut volumes =
             Vec::from_iter(self.volumes().await?.into_iter().map(|(volume, _)| volume));
+        let excluded = request.excluded_claims(&claims, &volumes)?;
+        let stays = |claim: &PersistentVolumeClaim| {
+            has_opted_out(claim) || excluded.contains(&key_of(claim).name)
+        };
         volumes.retain(|volume| {
             claims
                 .iter()
-                .any(|claim| key_of(claim) == volume.claim && !has_opted_out(claim))
+                .any(|claim| key_of(claim) == volume.claim && !stays(claim))
         });
         let sharing = sharing::Sharing::new(request, &objects, self.users_of(&volumes).await?)?;
         let mut histories = Vec::new();
@@ -105,7 +134,7 @@ impl Operator {
             let key = key_of(claim);
             let mut known = ClaimHistory {
                 claim: key.name.clone(),
-                has_opted_out: has_opted_out(claim),
+                has_opted_out: stays(claim),
                 is_shared: sharing.is_shared(&key.name),
                 ..ClaimHistory::default()
             };
@@ -143,6 +172,11 @@ impl Operator {
                 self.console.note(&line);
             }
             for volume in &volumes {
+                if undone_at(volume, &histories).is_none()
+                    && matches!(subject, UndoSubject::App(..))
+                {
+                    self.console.note(&format!("warning: that undo left claim {} as it was; --before takes the whole app back", volume.claim.name));
+                }
                 anyhow::ensure!(
                     undone_at(volume, &histories).is_some() || !request.includes(volume),
                     "that undo left claim {} out; to take it back now, add --before",
@@ -153,15 +187,53 @@ impl Operator {
             // The undo may have been interrupted before its backups.
             volumes.retain(|volume| undone_at(volume, &histories) > volume.status().last_success);
             if !volumes.is_empty() {
-                self.back_up_undone(&as_restored(&volumes)).await;
+                self.back_up_undone(&[]).await;
+                let (_, errors) = self
+                    .back_up(&Vec::from_iter(
+                        volumes.into_iter().map(|volume| volume.claim),
+                    ))
+                    .await?;
+                errors
+                    .iter()
+                    .for_each(|error| self.console.note(&format!("warning: {error}")));
             }
             return Ok(None);
         };
-        workloads::prepare(&mut plan, &objects)?;
+        for volume in volumes
+            .iter()
+            .filter(|volume| request.is_strict && !request.includes(volume))
+        {
+            if plan
+                .updates
+                .get(&volume.claim.name)
+                .is_some_and(|update| update.is_live)
+            {
+                return Err(UndoError::LiveCopy(volume.claim.name.clone()))
+                    .context("nothing was changed");
+            }
+        }
+        let app = self
+            .apps(namespace)
+            .await?
+            .into_iter()
+            .find(|app| app.is_subject(subject));
+        plan.left_out = excluded.clone();
+        if let Some(app) = &app {
+            let is_outside =
+                |name: &&String| claims.iter().all(|claim| key_of(claim).name != **name);
+            plan.left_out
+                .extend(app.written.iter().filter(is_outside).cloned());
+        }
+        workloads::prepare(&mut plan, subject, &objects)?;
         self.check_images(request, &plan).await?;
 
         self.ask(question::render(
-            request, &plan, &histories, &objects, &sharing,
+            request,
+            &plan,
+            &histories,
+            &objects,
+            &sharing,
+            app.as_ref(),
         ))
         .await?;
         self.ensure_images(request, &plan).await?;
@@ -220,6 +292,22 @@ impl Operator {
             .await?;
         match &request.subject {
             UndoSubject::Project => {}
+            UndoSubject::App(app, _) => {
+                let own = || {
+                    objects
+                        .iter()
+                        .filter(|object| workload::is_top(object) && App::of(object) == *app)
+                };
+                claims.retain(|claim| {
+                    own().any(|object| {
+                        workload::writes_to_claim(object, &ObjectKey::of(&claim.metadata).name)
+                    })
+                });
+                anyhow::ensure!(
+                    !claims.is_empty(),
+                    "{app} writes to no volume, and so has no snapshot; `helm rollback` or `kubectl rollout undo` brings back its images"
+                );
+            }
             UndoSubject::Claim(name) => {
                 claims.retain(|claim| claim.metadata.name.as_ref() == Some(name));
                 anyhow::ensure!(
@@ -247,7 +335,7 @@ impl Operator {
                 });
                 anyhow::ensure!(
                     !claims.is_empty(),
-                    "{name} has no claim, and so no snapshot; `kubectl rollout undo` brings back its images"
+                    "{name} has no claim, and so no snapshot; `kubectl rollout undo` brings back its images, and `sampan app undo` also the data of its app"
                 );
             }
         }
@@ -308,6 +396,11 @@ impl Operator {
         // A Job gets no new Pod that could be awaited.
         match &request.subject {
             UndoSubject::Workload(name) if !name.starts_with("CronJob/") => {
+                self.start_pods(hold).await?
+            }
+            UndoSubject::App(_, workloads)
+                if workloads.iter().any(|name| !name.starts_with("CronJob/")) =>
+            {
                 self.start_pods(hold).await?
             }
             _ => drop(self.release(&mut hold).await?),

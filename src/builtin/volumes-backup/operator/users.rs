@@ -84,10 +84,20 @@ impl Operator {
         let mut lines = BTreeSet::new();
         let mut is_shared = false;
         for (volume, users) in self.users_of(volumes).await? {
-            let others = users
+            let has_claim = |user: &VolumeUser| user.mount.claim.as_ref() == Some(&volume.claim);
+            let owners = BTreeSet::from_iter(
+                users
+                    .iter()
+                    .filter(|user| has_claim(user))
+                    .map(|user| &user.mount.app),
+            );
+            let others = users.iter().filter(|user| match self.app.get() {
+                Some(own) => user.mount.app != own.app,
+                None => !has_claim(user) || owners.len() > 1,
+            });
+            is_shared |= users
                 .iter()
-                .filter(|user| user.mount.claim.as_ref() != Some(&volume.claim));
-            is_shared |= others.clone().any(VolumeUser::must_stop);
+                .any(|user| !has_claim(user) && user.must_stop());
             lines.extend(others.filter_map(VolumeUser::consequence));
         }
         Ok((

@@ -359,9 +359,7 @@ impl Copies {
         let failed = failed.map(|last| format!("the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {} --partial", last.short_id()));
         by_volume
             .values()
-            .map(|copy| {
-                format!("claim {host} was created more than once, and has another copy {copy}")
-            })
+            .map(|copy| format!("claim {host} has another copy {copy}"))
             .chain(failed)
             .collect()
     }

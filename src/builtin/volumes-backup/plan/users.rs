@@ -226,6 +226,18 @@ fn key_of(object: &Value) -> ObjectKey {
     ObjectKey::new(object.namespace(), object.name())
 }
 
+/// The apps beside `own` whose data a volume may hold. A claim that nothing mounts is not another app's for that.
+pub(crate) fn other_writers(own: &App, claim: &ObjectKey, users: &[VolumeUser]) -> Vec<String> {
+    let itself = format!("PersistentVolumeClaim/{}", claim.name);
+    let apps = users
+        .iter()
+        .filter(|user| user.writes_inside())
+        .map(|user| &user.mount.app);
+    let others =
+        apps.filter(|app| *app != own && (app.name != itself || app.namespace != claim.namespace));
+    Vec::from_iter(BTreeSet::from_iter(others.map(App::to_string)))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

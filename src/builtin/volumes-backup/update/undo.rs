@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::SignedDuration;
+use sampan_types::app::App;
 use sampan_types::keys::BACKUP_BEFORE_UPDATES;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -21,6 +22,8 @@ pub enum UndoSubject {
     Workload(String),
     Claim(String),
     Project,
+    /// With the `KIND/NAME` of those of its workloads that go back.
+    App(App, BTreeSet<String>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +49,9 @@ impl UpdateChoice {
         };
         for claim in &plan.shared {
             summary += &format!(" The shared claim {claim} was left as it is.");
+        }
+        for claim in &plan.left_out {
+            summary += &format!(" Claim {claim} stays as the update left it.");
         }
         summary
     }
@@ -75,6 +81,14 @@ pub enum UndoError {
         "{workload} got the same update, and claim {claim} is shared between apps; add `--include {claim}` to take all of them back"
     )]
     UpdatedTogether { claim: String, workload: String },
+    #[error(
+        "claim {claim} has no snapshot from before the update: {reason}. To go on and leave its data as it is now, add `--exclude {claim}`"
+    )]
+    MissingCopy { claim: String, reason: String },
+    #[error(
+        "the snapshot of claim {0} is live, so its files may not fit together. Add `--include {0}` to use it, or `--exclude {0}` to leave its data as it is now"
+    )]
+    LiveCopy(String),
 }
 
 /// What is known of one of the subject's claims.
@@ -153,6 +167,9 @@ pub struct UndoPlan {
     /// The claims that stay as they are for the sake of other apps.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) shared: BTreeSet<String>,
+    /// The app's other claims that stay as the update left them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) left_out: BTreeSet<String>,
 }
 
 impl UndoPlan {
@@ -165,9 +182,10 @@ impl UndoPlan {
 }
 
 impl UndoSubject {
-    fn has(&self, key: &str) -> bool {
+    pub(crate) fn has(&self, key: &str) -> bool {
         match self {
             Self::Workload(name) => workload::of_key(key) == name,
+            Self::App(_, workloads) => workloads.contains(workload::of_key(key)),
             Self::Claim(_) | Self::Project => true,
         }
     }
@@ -250,6 +268,7 @@ pub(crate) fn plan(
             Attempt::First | Attempt::Repeat => None,
         });
 
+    let is_app = matches!(subject, UndoSubject::App(..));
     let mut plan = UndoPlan::default();
     let mut updated_on_shared = Vec::new();
     for ClaimHistory {
@@ -273,15 +292,22 @@ pub(crate) fn plan(
             continue;
         }
 
-        let missing = |reason: &str| UndoError::NoSnapshot {
-            claim: claim.clone(),
-            reason: reason.to_owned(),
+        let missing = |reason: &str| {
+            let claim = claim.clone();
+            let reason = reason.to_owned();
+            if is_app {
+                UndoError::MissingCopy { claim, reason }
+            } else {
+                UndoError::NoSnapshot { claim, reason }
+            }
         };
         let Some(update) = update else {
             let mut changes = lead
                 .changes()
                 .filter(|(key, _)| lead.before.contains_key(*key));
-            if changes.any(|(key, image)| runs(&history.images, key, image)) {
+            if (is_app && lead.kind == UpdateKind::Update)
+                || changes.any(|(key, image)| runs(&history.images, key, image))
+            {
                 return Err(missing("its node has recorded none"));
             }
             continue;
@@ -304,6 +330,7 @@ pub(crate) fn plan(
         plan.updates.insert(claim.clone(), update.clone());
     }
 
+    plan.images.retain(|key, _| !is_app || subject.has(key));
     // Half of a joint update would leave two versions on the migrated data.
     for (claim, key) in updated_on_shared {
         if live.contains_key(key)

@@ -2,9 +2,10 @@
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::operator::{Protection, UndoRequest};
+use sampan_volumes_backup::operator::{AppContents, Protection, RestoreRequest, UndoRequest};
 use sampan_volumes_backup::update::ContainerImage;
 use sampan_volumes_backup::update::history::Update;
 use sampan_volumes_backup::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
@@ -295,13 +296,7 @@ impl Session {
         .await
     }
 
-    /// `sampan compose undo`. Returns the lines of the summary.
-    pub async fn undo(
-        &self,
-        project: Option<&Project>,
-        choice: UpdateChoice,
-        included: Vec<String>,
-    ) -> Result<Vec<String>> {
+    async fn confirmed_record(&self, project: Option<&Project>) -> Result<Value> {
         let record = self.record().await?;
         if record.is_null() {
             return Err(CommandError::NotCreated);
@@ -310,14 +305,52 @@ impl Session {
             self.confirm_directory(&record, &project.directory, false)
                 .await?;
         }
+        Ok(record)
+    }
+
+    /// The project's workloads and volumes.
+    pub async fn app(&self) -> Result<AppContents> {
+        let all = self
+            .operator
+            .apps(&self.namespace)
+            .await
+            .map_err(|error| CommandError::Undo(error.into()))?;
+        all.into_iter()
+            .find(|found| found.app.kind == AppKind::ComposeProject)
+            .ok_or(CommandError::NotCreated)
+    }
+
+    /// `sampan compose restore`. Returns the lines of the summary.
+    pub async fn restore(
+        &self,
+        project: Option<&Project>,
+        request: &RestoreRequest,
+    ) -> Result<Vec<String>> {
+        self.confirmed_record(project).await?;
+        // Other services get a new Pod by themselves.
+        let mut jobs = self.workloads().await?;
+        jobs.retain(|workload| workload["kind"] == "Job" && has_one_pod(workload));
+        let restored = self.operator.restore_app(&self.app().await?, request).await;
+        let summary = restored.map_err(|error| CommandError::Undo(error.into()))?;
+        if !jobs.is_empty() {
+            let options = StartOptions {
+                services: jobs.iter().map(|job| job.name().to_owned()).collect(),
+                no_deps: true,
+                ..StartOptions::default()
+            };
+            self.start_services(project, &options).await?;
+        }
+        Ok(summary)
+    }
+
+    /// `sampan compose undo`. Returns the lines of the summary.
+    pub async fn undo(
+        &self,
+        project: Option<&Project>,
+        request: UndoRequest,
+    ) -> Result<Vec<String>> {
+        let record = self.confirmed_record(project).await?;
         self.withdraw_interrupted_update().await?;
-        let request = UndoRequest {
-            namespace: self.namespace.clone(),
-            subject: UndoSubject::Project,
-            choice,
-            included,
-            command: format!("sampan compose -p {} undo", self.project_name),
-        };
         let confirmed = self.operator.confirm_undo(&request).await;
         let Some(confirmed) = confirmed.map_err(|error| CommandError::Undo(error.into()))? else {
             return Ok(vec![

@@ -1,11 +1,12 @@
 //! An app that breaks soon after an update. Its node has recorded both versions in an event, which lasts for an hour.
 
+use sampan_types::app::{App, AppKind};
 use sampan_types::backup::{PROTECTED, UNPROTECTED};
 use sampan_types::keys;
 use serde_json::Value;
 
 use crate::json::{Json, event_time};
-use crate::kind::{Kind, Subject};
+use crate::kind::{Kind, Subject, check_name};
 use crate::problems::Problem;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
@@ -52,6 +53,11 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
     }
     if object["metadata"]["labels"][keys::COMPOSE_PROJECT].is_string() {
         problem.next = "sampan compose undo   # in the project's directory".to_owned();
+    } else if let own = App::of(object)
+        && own.kind == AppKind::Instance
+        && check_name(&own.name).is_ok()
+    {
+        problem.next = format!("sampan app undo {} -n {}", own.name, own.namespace);
     } else if ![Kind::Pod, Kind::Job].contains(&app.kind) {
         problem.next = format!("sampan undo {}", app.arguments());
     }

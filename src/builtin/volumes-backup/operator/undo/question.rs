@@ -8,8 +8,9 @@ use serde_json::Value;
 
 use super::UndoRequest;
 use super::sharing::Sharing;
+use crate::operator::AppContents;
 use crate::update::history::{Attempt, UpdateKind};
-use crate::update::undo::{ClaimHistory, UndoPlan, UndoSubject, candidates, is_redo};
+use crate::update::undo::{ClaimHistory, UndoPlan, UndoSubject, UpdateChoice, candidates, is_redo};
 use crate::update::workload::{self, is_top};
 
 /// A line for each change that `--before` can name, the newest first, except those that are `planned`.
@@ -53,6 +54,7 @@ pub(super) fn render(
     claims: &[ClaimHistory],
     objects: &[Value],
     sharing: &Sharing,
+    app: Option<&AppContents>,
 ) -> String {
     let mut lines = vec!["This stops the Pods, and brings back:".to_owned()];
     for (key, revert) in &plan.images {
@@ -63,6 +65,10 @@ pub(super) fn render(
         ));
     }
 
+    let name_of = |claim: &String| match app.and_then(|app| app.claims.get(claim)) {
+        Some(title) if title != claim => format!("{title} (claim {claim})"),
+        _ => format!("claim {claim}"),
+    };
     let mut notes = BTreeSet::new();
     for ClaimHistory { claim, .. } in claims.iter().filter(|claim| !claim.is_shared) {
         let Some(update) = plan.updates.get(claim) else {
@@ -76,9 +82,17 @@ pub(super) fn render(
                 .max(0),
         );
         lines.push(format!(
-            "  claim {claim}: the snapshot of {:.0}, taken {age:#} ago",
+            "  {}: the snapshot of {:.0}, taken {age:#} ago",
+            name_of(claim),
             update.time
         ));
+        if app.is_some_and(|app| !app.workloads.is_empty())
+            && !objects
+                .iter()
+                .any(|object| workload::uses_claim(object, claim))
+        {
+            notes.insert(format!("Nothing mounts {} now. If the earlier version needs it, deploy that version's file again after this.", name_of(claim)));
+        }
         if !update.attempt.is_first() {
             notes.insert("This snapshot is from after an earlier attempt at the update, which may have changed the data.".to_owned());
         }
@@ -97,9 +111,14 @@ pub(super) fn render(
         }
     }
     if !plan.updates.is_empty() {
+        let again = if request.choice == UpdateChoice::Redo {
+            "another undo"
+        } else {
+            "--redo"
+        };
         let included = sharing.included_options(request);
         lines.push(format!(
-            "All that was written since then is set aside; --redo{included} brings it back."
+            "All that was written since then is set aside; {again}{included} brings it back."
         ));
     }
     lines.extend(sharing.describe(request, plan));
@@ -124,9 +143,33 @@ pub(super) fn render(
         }
     }
     lines.extend(notes);
+    lines.extend(limits(request, plan, app));
     if !plan.updates.is_empty() {
         lines.extend(choices(claims, &request.subject, Some(plan)));
     }
     lines.push("Continue?".to_owned());
     Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " "))).join("\n")
+}
+
+/// What the undo leaves as it is, and whom else it may hit.
+fn limits(request: &UndoRequest, plan: &UndoPlan, app: Option<&AppContents>) -> Vec<String> {
+    let mut lines = Vec::new();
+    match (&request.subject, app) {
+        (UndoSubject::App(..) | UndoSubject::Project, _) if !plan.updates.is_empty() => {
+            lines.push("If one of these volumes is a database, its other clients lose their writes too. --exclude leaves a volume as it is.".to_owned());
+        }
+        (UndoSubject::Workload(_) | UndoSubject::Claim(_), Some(AppContents { app, .. }))
+            if !plan.left_out.is_empty() =>
+        {
+            lines.push(format!("These claims of the app stay as the update left them: {}. To take them back too, run this instead:", Vec::from_iter(plan.left_out.iter().cloned()).join(", ")));
+            lines.push(format!(
+                "  sampan app undo {} -n {}",
+                app.title(),
+                app.namespace
+            ));
+        }
+        _ => {}
+    }
+    lines.push("A database outside the app does not go back, nor does a migration that a hook ran before the update.".to_owned());
+    lines
 }

@@ -122,7 +122,7 @@ impl Sharing {
 }
 
 /// Whether a value of `--include` means this volume.
-pub(super) fn is_named(volume: &Volume, name: &str) -> bool {
+pub(crate) fn is_named(volume: &Volume, name: &str) -> bool {
     volume.claim.name == name || volume.path == Path::new(name)
 }
 
@@ -131,6 +131,7 @@ fn is_own(request: &UndoRequest, objects: &[Value], user: &VolumeUser) -> bool {
     let app = &user.mount.app;
     app.namespace == request.namespace
         && match &request.subject {
+            UndoSubject::App(own, _) => own == app,
             UndoSubject::Project => app.kind == AppKind::ComposeProject,
             UndoSubject::Claim(name) => user
                 .mount

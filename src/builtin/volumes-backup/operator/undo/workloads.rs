@@ -12,7 +12,7 @@ use sampan_types::backup::PROTECTED;
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, UndoRequest};
-use crate::update::undo::{UndoPlan, UpdateChoice};
+use crate::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
 use crate::update::workload::{self, is_top};
 
 /// Each before the kinds that it makes.
@@ -29,17 +29,24 @@ const TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fails if a workload would not take its earlier images. Adds the Jobs that have to be created again.
-pub(super) fn prepare(plan: &mut UndoPlan, objects: &[Value]) -> anyhow::Result<()> {
+pub(super) fn prepare(
+    plan: &mut UndoPlan,
+    subject: &UndoSubject,
+    objects: &[Value],
+) -> anyhow::Result<()> {
     // The plan comes from a node's report, which must not reach workloads that have nothing to do with its volumes.
     for object in objects
         .iter()
         .filter(|object| is_top(object) && !workload::is_of_project(object))
     {
-        if !plan
-            .updates
-            .keys()
-            .chain(&plan.shared)
-            .any(|claim| workload::uses_claim(object, claim))
+        let is_named =
+            matches!(subject, UndoSubject::App(_, own) if own.contains(&workload_of(object)));
+        if !is_named
+            && !plan
+                .updates
+                .keys()
+                .chain(&plan.shared)
+                .any(|claim| workload::uses_claim(object, claim))
         {
             plan.images
                 .retain(|key, _| workload::of_key(key) != workload_of(object));

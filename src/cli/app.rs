@@ -1,0 +1,280 @@
+//! `sampan app`: the commands for volumes and updates, for all of an app at once.
+
+use std::sync::Arc;
+
+use clap::{Arg, ArgMatches, Command};
+use jiff::Timestamp;
+use sampan_client::Client;
+use sampan_compose::commands::{ClusterAccess, Session, printable};
+use sampan_types::app::AppKind;
+use sampan_volumes_backup::operator::{AppContents, Operator, RestoreRequest};
+use sampan_volumes_backup::repository::restic::Restic;
+use sampan_volumes_backup::repository::snapshot::Snapshot;
+use sampan_volumes_backup::schedule::Frequency;
+use serde_json::{Value, json};
+
+use crate::action::actions;
+use crate::backup::relative;
+use crate::volume::console::Terminal;
+use crate::{connection, print, undo, volume};
+
+const NAME: &str = "NAME";
+const NAMESPACE: &str = "namespace";
+const OUTPUT: &str = "output";
+
+actions! {
+    enum Action {
+        List = "list",
+        Backup = "backup",
+        Snapshots = "snapshots",
+        Restore = "restore",
+        Undo = "undo",
+    }
+}
+
+pub(crate) fn cli() -> Command {
+    let subcommand = |action: Action, about: &'static str| {
+        volume::command_with_options(action.name())
+            .about(about)
+            .mut_arg(NAMESPACE, |argument| {
+                argument.help("Look only in this namespace")
+            })
+    };
+    let of_app = |action, about| {
+        subcommand(action, about).arg(
+            Arg::new(NAME)
+                .required(true)
+                .help("The app, as `sampan app list` names it"),
+        )
+    };
+    let without_json = |action, about| {
+        of_app(action, about).mut_arg(OUTPUT, |argument| {
+            argument.value_parser(["text"]).hide(true)
+        })
+    };
+    Command::new("app")
+        .about("List, back up, restore and undo whole apps")
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommands([
+            subcommand(
+                Action::List,
+                "Show each app's workloads, volumes and last backup",
+            )
+            .alias("ls"),
+            of_app(Action::Backup, "Back up an app's volumes now"),
+            of_app(Action::Snapshots, "List the snapshots of an app's volumes"),
+            without_json(
+                Action::Restore,
+                "Bring back an app's data of the last backup, and set the present data aside",
+            )
+            .args(restore_arguments()),
+            without_json(
+                Action::Undo,
+                "Bring back an app's images and data from before its last update",
+            )
+            .args(undo::arguments()),
+        ])
+}
+
+/// The flags that `sampan compose restore` has too.
+pub(crate) fn restore_arguments() -> [Arg; 3] {
+    [
+        volume::at_argument(),
+        undo::include_argument(),
+        volume::yes_argument(),
+    ]
+}
+
+pub(crate) fn restore_request(
+    matches: &ArgMatches,
+    app: &AppContents,
+) -> std::io::Result<RestoreRequest> {
+    Ok(RestoreRequest {
+        at: matches.get_one(volume::AT).copied(),
+        included: undo::included(matches, Some(app))?,
+    })
+}
+
+pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let (action, matches) = Action::of(matches)?;
+    let settings = connection::settings(matches)?;
+    let terminal = Arc::new(Terminal::new(
+        matches
+            .try_get_one("yes")
+            .is_ok_and(|yes| yes == Some(&true)),
+    ));
+    let text = |id: &str| matches.get_one::<String>(id).map_or("", String::as_str);
+    connection::block_on(async {
+        let transport = connection::admin(&settings, "app")?;
+        let operator = Operator::new(
+            Client::new(Arc::new(transport.clone())),
+            settings.clone(),
+            terminal.clone(),
+        );
+        let apps = operator.apps(text(NAMESPACE)).await?;
+        let mut invocation = Invocation {
+            matches,
+            operator: &operator,
+            terminal: &terminal,
+            project: None,
+        };
+        if action == Action::List {
+            return invocation.list(&apps).await;
+        }
+
+        let app = AppContents::find(apps, text(NAME))?;
+        // A project's services start in their order, and `up` has to know of an undo.
+        let is_for_compose = app.app.kind == AppKind::ComposeProject
+            && matches!(action, Action::Restore | Action::Undo);
+        let access = ClusterAccess {
+            transport,
+            server: String::new(),
+            local: None,
+            settings: settings.clone(),
+        };
+        let project =
+            is_for_compose.then(|| Session::new(access, &app.app.namespace, terminal.clone()));
+        invocation.project = project.as_ref();
+        volume::run_or_abandon(
+            project.as_ref().map_or(&operator, Session::operator),
+            &terminal,
+            Box::pin(invocation.run(action, &app)),
+        )
+        .await
+    })
+}
+
+struct Invocation<'a> {
+    matches: &'a ArgMatches,
+    operator: &'a Operator,
+    terminal: &'a Terminal,
+    project: Option<&'a Session>,
+}
+
+impl Invocation<'_> {
+    async fn run(&self, action: Action, app: &AppContents) -> anyhow::Result<()> {
+        match action {
+            Action::List => self.list(std::slice::from_ref(app)).await?,
+            Action::Snapshots => self.show_snapshots(
+                app,
+                self.operator.listed_by(Restic::list_with_updates).await?,
+            ),
+            Action::Backup => {
+                let (captured, errors) = self.operator.back_up_app(app).await?;
+                self.show_snapshots(
+                    app,
+                    captured
+                        .iter()
+                        .map(|taken| taken.snapshot.clone())
+                        .collect(),
+                );
+                volume::warn_of_doubtful(&captured);
+                anyhow::ensure!(errors.is_empty(), errors.join("\n"));
+            }
+            Action::Restore => {
+                let request = restore_request(self.matches, app)?;
+                self.say(match self.project {
+                    Some(session) => session.restore(None, &request).await?,
+                    None => self.operator.restore_app(app, &request).await?,
+                });
+            }
+            Action::Undo => {
+                let request = undo::request_for_app(
+                    self.matches,
+                    app,
+                    &format!("sampan app undo {} -n {}", app.app.name, app.app.namespace),
+                )?;
+                match self.project {
+                    Some(session) => self.say(session.undo(None, request).await?),
+                    None => undo::execute(self.operator, self.terminal, &request).await?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// An app's last backup is that of its volume with the oldest one.
+    async fn list(&self, apps: &[AppContents]) -> anyhow::Result<()> {
+        let volumes = self.operator.volumes().await?;
+        let mut rows =
+            vec![["NAME", "NAMESPACE", "WORKLOADS", "VOLUMES", "LAST BACKUP"].map(str::to_owned)];
+        let mut objects = Vec::new();
+        for contents in apps {
+            let AppContents {
+                app,
+                workloads,
+                claims,
+                ..
+            } = contents;
+            let last = contents.claim_keys().into_iter().filter_map(|key| {
+                match volumes.iter().find(|(volume, _)| volume.claim == key) {
+                    Some((_, Frequency::Never)) => None,
+                    found => Some(found.and_then(|(volume, _)| volume.status().last_success)),
+                }
+            });
+            let times = Vec::from_iter(last);
+            let oldest = times.iter().flatten().min().copied();
+            let backup = match oldest {
+                Some(time) if times.contains(&None) => format!(
+                    "{}, but not of every volume",
+                    relative(time, Timestamp::now())
+                ),
+                Some(time) => relative(time, Timestamp::now()),
+                None if times.is_empty() => "-".to_owned(),
+                None => "never".to_owned(),
+            };
+            let cell = |names: Vec<String>| {
+                if names.is_empty() {
+                    "-".to_owned()
+                } else {
+                    names.join(",")
+                }
+            };
+            rows.push([
+                app.title().to_owned(),
+                app.namespace.clone(),
+                cell(workloads.iter().map(|name| name.to_lowercase()).collect()),
+                cell(claims.values().cloned().collect()),
+                backup,
+            ]);
+            let claims = Value::from_iter(
+                claims
+                    .iter()
+                    .map(|(claim, name)| json!({"name": name, "claim": claim})),
+            );
+            objects.push(json!({"name": app.title(), "namespace": app.namespace, "workloads": workloads, "volumes": claims, "lastBackup": times.iter().min()}));
+        }
+        self.show(&objects.into(), print::table(&rows));
+        Ok(())
+    }
+
+    fn show_snapshots(&self, app: &AppContents, mut snapshots: Vec<Snapshot>) {
+        snapshots.retain(|snapshot| app.title_of(&snapshot.host).is_some());
+        snapshots.sort_by_key(|snapshot| snapshot.time);
+        let objects = json!(snapshots);
+        for snapshot in &mut snapshots {
+            snapshot.host = app.title_of(&snapshot.host).cloned().unwrap_or_default();
+        }
+        self.show(&objects, volume::report::snapshot_table(&snapshots));
+    }
+
+    fn show(&self, json: &Value, lines: Vec<String>) {
+        let is_json = self
+            .matches
+            .get_one::<String>(OUTPUT)
+            .is_some_and(|format| format == "json");
+        self.say(if is_json {
+            format!("{json:#}").lines().map(str::to_owned).collect()
+        } else {
+            lines
+        });
+    }
+
+    fn say(&self, lines: Vec<String>) {
+        self.terminal.clear();
+        for line in lines {
+            print::say(printable(&line));
+        }
+    }
+}

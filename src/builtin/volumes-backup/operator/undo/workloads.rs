@@ -25,6 +25,7 @@ const KINDS: [&str; 7] = [
     "Job",
     "Pod",
 ];
+const MANAGER: &str = "sampan-undo";
 const TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -99,8 +100,21 @@ fn target(kind: &str, namespace: &str, name: Option<&str>) -> anyhow::Result<Tar
 /// What has to happen to an object before the volumes are released.
 enum Step {
     Patch(Value),
+    /// Sets its `managedFields`.
+    Disown(Vec<Value>),
     Delete,
     Wait,
+}
+
+/// Gives up the fields that the undo has set. Otherwise the next server-side apply, as by Helm 4, fails with a conflict.
+fn disown(object: &Value) -> Option<Step> {
+    let all = object.list("metadata.managedFields");
+    let others = Vec::from_iter(
+        all.iter()
+            .filter(|entry| entry["manager"] != MANAGER)
+            .cloned(),
+    );
+    (!others.is_empty() && others.len() < all.len()).then_some(Step::Disown(others))
 }
 
 fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
@@ -113,7 +127,7 @@ fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
         && observed.is_some_and(|seen| seen < object.int("metadata.generation"));
     let mut reverted = object.clone();
     if !plan.revert(&mut reverted) {
-        return is_unobserved.then_some(Step::Wait);
+        return disown(object).or(is_unobserved.then_some(Step::Wait));
     }
 
     match object.text("kind") {
@@ -269,7 +283,18 @@ impl Operator {
             Step::Patch(spec) => {
                 let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion")});
                 let patch = Patch::Merge(json!({"metadata": metadata, "spec": spec}));
-                self.client.patch_raw(&target, &patch).await.map(drop)
+                self.client
+                    .with_field_manager(MANAGER)
+                    .patch_raw(&target, &patch)
+                    .await
+                    .map(drop)
+            }
+            Step::Disown(others) => {
+                let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion"), "managedFields": others});
+                self.client
+                    .patch_raw(&target, &Patch::Merge(json!({"metadata": metadata})))
+                    .await
+                    .map(drop)
             }
             Step::Delete => {
                 let options = DeleteOptions::uid(object.text("metadata.uid"))

@@ -46,7 +46,7 @@ const VARIABLE_PREFIX: &str = "env.";
 /// The API server has responded that the repository's Secret or policy does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("no backup repository is set up; run `sampan backup setup REPOSITORY`")]
-struct NotSetUp;
+pub(crate) struct NotSetUp;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {

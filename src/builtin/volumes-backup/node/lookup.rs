@@ -11,7 +11,7 @@ use crate::fetch::Directory;
 use crate::freezer::PodCgroup;
 use crate::local_storage::{self, directory};
 use crate::overlap::{self, Overlap};
-use crate::repository::{Repository, blocking};
+use crate::repository::{NotSetUp, Repository, blocking};
 use crate::static_volume::excludes::Excludes;
 use crate::task::Destination;
 use crate::{Volume, uses_any};
@@ -71,7 +71,10 @@ impl TaskRun<'_> {
     /// Fails if the backups lie in a directory that is exchanged as a whole.
     async fn check_holds_no_backups(&self, directory: &Path) -> anyhow::Result<()> {
         // A restore from the trash needs no repository.
-        let repository = Repository::load(&self.client).await.ok();
+        let repository = match Repository::load(&self.client).await {
+            Err(error) if error.is::<NotSetUp>() => None,
+            loaded => Some(loaded?),
+        };
         let mut own = vec![self.worker.settings.backup_dir()];
         own.extend(repository.and_then(|repository| Some(repository.directory()?.to_owned())));
 

@@ -20,6 +20,7 @@ impl Operator {
         let all = ListParams::default();
         let objects = ClusterObjects {
             workloads: self.workloads("").await?,
+            nodes: self.list_json("Node", "", &all).await?,
             claims: self.list_json("PersistentVolumeClaim", "", &all).await?,
             volumes: self.list_json("PersistentVolume", "", &all).await?,
         };

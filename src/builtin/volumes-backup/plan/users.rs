@@ -8,7 +8,6 @@ use sampan_client::ObjectKey;
 use sampan_types::app::{App, workload_of};
 use serde_json::Value;
 
-use super::*;
 use crate::overlap::Overlap;
 use crate::update::workload::{self, CONTAINER_LISTS, pod_spec};
 
@@ -21,6 +20,7 @@ pub(crate) struct ClusterObjects {
     pub(crate) workloads: Vec<Value>,
     pub(crate) claims: Vec<Value>,
     pub(crate) volumes: Vec<Value>,
+    pub(crate) nodes: Vec<Value>,
 }
 
 /// One use of a path on a node.
@@ -84,14 +84,21 @@ impl VolumeUser {
 impl ClusterObjects {
     /// All mounts that are on this node, or would be if their workloads started there.
     pub(crate) fn mounts_on(&self, node: &str) -> Vec<Mount> {
-        let claims = self.claims_on(node);
+        // Selectors use the label, which the owner may have set to another name.
+        let own = self.nodes.iter().find(|object| object.name() == node);
+        let names = [
+            node,
+            own.and_then(|own| own["metadata"]["labels"][HOSTNAME_LABEL].as_str())
+                .unwrap_or(node),
+        ];
+        let claims = self.claims_on(&names);
         let mut mounts = Vec::new();
         for (object, app) in self.users() {
             let spec = pod_spec(object);
             let pinned = spec["nodeName"]
                 .as_str()
                 .or(spec["nodeSelector"][HOSTNAME_LABEL].as_str());
-            if pinned.is_some_and(|pinned| pinned != node) {
+            if pinned.is_some_and(|pinned| !names.contains(&pinned)) {
                 continue;
             }
             for volume in spec.list("volumes") {
@@ -157,8 +164,11 @@ impl ClusterObjects {
     }
 
     /// The claims whose directory may be on this node, each with its path.
-    fn claims_on(&self, node: &str) -> Vec<(&Value, &str)> {
-        let here = self.volumes.iter().filter(|volume| may_be_on(volume, node));
+    fn claims_on(&self, names: &[&str]) -> Vec<(&Value, &str)> {
+        let here = self
+            .volumes
+            .iter()
+            .filter(|volume| may_be_on(volume, names));
         let paths = BTreeMap::from_iter(here.filter_map(|volume| {
             let path = volume
                 .at("spec.local.path")
@@ -174,11 +184,14 @@ impl ClusterObjects {
 }
 
 /// Whether a PersistentVolume's affinity does not rule this node out by name.
-fn may_be_on(volume: &Value, node: &str) -> bool {
+fn may_be_on(volume: &Value, names: &[&str]) -> bool {
     let rules_out = |rule: &Value| {
         [HOSTNAME_LABEL, "metadata.name"].contains(&rule.text("key"))
             && rule["operator"] == "In"
-            && rule.list("values").iter().all(|name| name != node)
+            && rule
+                .list("values")
+                .iter()
+                .all(|value| names.iter().all(|name| value != name))
     };
     let terms = volume.list("spec.nodeAffinity.required.nodeSelectorTerms");
     terms.is_empty()
@@ -244,6 +257,7 @@ mod tests {
 
     use sampan_types::keys;
 
+    use super::*;
     fn user(kind: &str, name: &str, node: &str, path: &str, mut mount: Value) -> Value {
         mount["name"] = "v".into();
         let mut spec = json!({"nodeName": node, "volumes": [{"name": "v", "hostPath": {"path": path}}], "containers": [{"volumeMounts": [mount]}]});
@@ -258,6 +272,7 @@ mod tests {
         let mut ended = user("Pod", "ended", "pi", "/srv/share", json!({}));
         ended["status"] = json!({"phase": "Succeeded"});
         let objects = ClusterObjects {
+            nodes: Vec::new(),
             workloads: vec![
                 ended,
                 user("Pod", "elsewhere", "nas", "/srv/share", json!({})),

@@ -3,6 +3,7 @@
 
 mod in_place;
 mod space;
+mod tidy;
 
 use std::fs::{self, File};
 use std::io;
@@ -100,7 +101,10 @@ impl Directory {
             return Ok(None);
         }
 
-        let list = self.work("missing");
+        let outside = self.excludes.as_ref().and_then(|_| self.replaced_outside());
+        let list = outside.map_or(self.work("missing"), |replaced| {
+            replaced.with_file_name(format!("missing-{}", self.volume))
+        });
         write_atomic(&list, (damaged.join("\n") + "\n").as_bytes(), 0o600)?;
         Ok(Some(Damage {
             count: damaged.len(),

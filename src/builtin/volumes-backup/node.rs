@@ -133,6 +133,11 @@ struct TaskRun<'a> {
 impl TaskRun<'_> {
     async fn perform(&self, action: Action) -> anyhow::Result<Outcome> {
         let node = self.worker.name.clone();
+        if let Action::Backup { volumes, .. } = &action {
+            for name in volumes {
+                self.tidy(name, false).await;
+            }
+        }
         match action {
             Action::Ping | Action::ListTrash { .. } | Action::ListEnded { .. } => {
                 Ok(Outcome::default())

@@ -12,11 +12,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sampan_util::disk;
-pub(crate) use sampan_volumes::static_volume::locate;
 
 use crate::stage::entry::{Entry, check_depth, unless_gone};
 use crate::{DATA, WORK_DIRECTORY};
 use excludes::Excludes;
+
+pub(crate) use sampan_volumes::static_volume::locate;
+
+/// Beside a download, once the earlier content is out of its way.
+pub(crate) const CLEARED: &str = "cleared";
 
 /// Fails if a mount point keeps renames from exchanging the content.
 pub(crate) fn check_mounts(root: &Path, excludes: &Excludes) -> anyhow::Result<()> {
@@ -58,7 +62,7 @@ pub(crate) struct Exchange<'a> {
 impl Exchange<'_> {
     /// Returns where the earlier content is.
     pub(crate) fn run(self, part: &Path) -> io::Result<Option<PathBuf>> {
-        let cleared = self.fetched.join("cleared");
+        let cleared = self.fetched.join(CLEARED);
         let root = File::open(self.root)?;
         if !disk::exists(&cleared)? {
             self.clear(part)?;

@@ -17,7 +17,7 @@ use crate::task::Extent;
 use crate::{REPLACED, Volume, WORK_DIRECTORY};
 
 /// Beside a download: its snapshot's ID, while [`Directory::fill`] puts it in place.
-const FILLING: &str = "filling";
+pub(super) const FILLING: &str = "filling";
 
 impl Directory {
     pub(crate) fn in_place(mut self, excludes: Excludes) -> anyhow::Result<Self> {
@@ -47,7 +47,7 @@ impl Directory {
     }
 
     /// A private directory beside the volume, where its app cannot serve the replaced files. `None` if no rename reaches one.
-    fn replaced_outside(&self) -> Option<PathBuf> {
+    pub(super) fn replaced_outside(&self) -> Option<PathBuf> {
         let parent = self.path.parent()?;
         let is_whole_disk = content::mount_point(&self.path).ok()? == self.path
             || parent.metadata().ok()?.dev() != self.path.metadata().ok()?.dev();

@@ -92,13 +92,37 @@ impl TaskRun<'_> {
         self.check_is_unused(&destination).await?;
         let path = self.path_of(&destination).await?;
         let directory = self.directory(&destination).await?;
-        blocking(move || {
-            Ok(Outcome {
-                replaced: fill(directory)?,
-                path: Some(path),
-                ..Outcome::default()
-            })
+        let replaced = blocking(move || fill(directory)).await?;
+        self.tidy(&destination.volume, true).await;
+        Ok(Outcome {
+            replaced,
+            path: Some(path),
+            ..Outcome::default()
         })
-        .await
+    }
+
+    /// Takes what restores have left out of a static volume. A held one may be in the middle of one, unless that `is_installed`.
+    pub(super) async fn tidy(&self, name: &str, is_installed: bool) {
+        let Ok(volume) = self.own_volume(name).await else {
+            return;
+        };
+        if !volume.is_static
+            || (!is_installed && (volume.hold().is_some() || volume.awaits_recovery()))
+        {
+            return;
+        }
+        let agent_dir = self.worker.settings.agent_dir();
+        let tidied = blocking(move || {
+            for path in Directory::new(&volume.name, &volume.path).tidy()? {
+                sampan_data_dir::replaced::record(&agent_dir, &path);
+            }
+            Ok(())
+        });
+        if let Err(error) = tidied.await {
+            tracing::info!(
+                volume = name,
+                "cannot take our directory out of a volume: {error:#}"
+            );
+        }
     }
 }

@@ -107,7 +107,11 @@ pub(crate) fn lines(list: &Result<ProblemList, String>, node: &str, own: &Report
         lines.push(format!("    next:    {}", problem.next));
     }
     let in_progress = list.in_progress.iter();
-    lines.extend(in_progress.map(|one| format!("  in progress: {}", one.cause)));
+    for line in in_progress.map(|one| format!("  in progress: {}", one.cause)) {
+        if !lines.contains(&line) {
+            lines.push(line);
+        }
+    }
     lines.extend(
         list.unchecked
             .iter()

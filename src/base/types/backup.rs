@@ -321,3 +321,12 @@ pub fn interval(text: &str) -> Option<SignedDuration> {
         .ok()
         .filter(|_| interval.as_secs() >= 60)
 }
+
+/// How often a command that makes progress writes [`HOLD_RENEWED`](crate::keys::HOLD_RENEWED).
+pub const HOLD_RENEWAL: SignedDuration = SignedDuration::from_secs(30);
+
+/// Whether that annotation is recent. A time in the future expires too.
+pub fn is_hold_renewed(text: &str, now: Timestamp) -> bool {
+    text.parse()
+        .is_ok_and(|time| now.duration_since(time).abs() < HOLD_RENEWAL * 3)
+}

@@ -176,6 +176,8 @@ pub const BACKUP_REPOSITORIES: &str = "sampan.io/backup-repositories";
 pub const BACKUP_STATUS: &str = "sampan.io/backup-status";
 /// On a PersistentVolume that kubelets must not mount: the reason.
 pub const HOLD: &str = "sampan.io/hold";
+/// Beside [`HOLD`]: when its command last said that it makes progress.
+pub const HOLD_RENEWED: &str = "sampan.io/hold-renewed";
 pub const LOCAL_PATH_PROVISIONER: &str = "sampan.io/local-path";
 /// On a Node: its report to the `local-path` controller.
 pub const LOCAL_VOLUMES: &str = "sampan.io/local-volumes";

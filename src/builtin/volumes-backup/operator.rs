@@ -4,6 +4,7 @@ mod app;
 mod choice;
 mod create;
 mod fill;
+mod heartbeat;
 mod hold;
 mod import;
 mod namespace;
@@ -102,6 +103,7 @@ pub struct Operator {
     /// The node and ID of the task that is awaited.
     awaited: Mutex<Option<(String, String)>>,
     hold: Mutex<Option<hold::Hold>>,
+    heartbeat: heartbeat::Heartbeat,
 }
 
 impl Operator {
@@ -126,6 +128,7 @@ impl Operator {
             app: OnceLock::new(),
             awaited: Mutex::default(),
             hold: Mutex::default(),
+            heartbeat: heartbeat::Heartbeat::default(),
         }
     }
 
@@ -392,7 +395,7 @@ impl Operator {
                     outcome: Some(outcome),
                     ..
                 }) => return Ok(outcome),
-                Some(report) => self.console.progress(&report.progress),
+                Some(report) => self.progress(&report.progress),
                 None if began.elapsed() > RESPONSE_TIMEOUT => anyhow::bail!(
                     "node {name} does not respond; upgrade it if it runs an older version"
                 ),
@@ -444,8 +447,13 @@ impl Operator {
         }
     }
 
+    fn progress(&self, progress: &Progress) {
+        self.heartbeat.observe(progress);
+        self.console.progress(progress);
+    }
+
     fn phase(&self, phase: &str) {
-        self.console.progress(&Progress {
+        self.progress(&Progress {
             phase: phase.to_owned(),
             ..Progress::default()
         });

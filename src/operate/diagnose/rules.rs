@@ -25,6 +25,7 @@ mod listening;
 mod load_balancer;
 mod logs;
 mod lost_writes;
+mod maintenance;
 mod mounts;
 mod namespace;
 pub(crate) mod node;

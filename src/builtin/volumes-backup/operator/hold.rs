@@ -264,8 +264,15 @@ impl Operator {
         let reachable = Vec::from_iter(reachable.filter(|volume| !dead.contains(&volume.node)));
         self.stop_other_users(hold, &reachable, &reason).await?;
         for volume in volumes {
-            annotate(&self.client, &volume.name, json!({keys::HOLD: reason})).await?;
+            annotate(
+                &self.client,
+                &volume.name,
+                json!({keys::HOLD: reason, keys::HOLD_RENEWED: jiff::Timestamp::now()}),
+            )
+            .await?;
         }
+        self.heartbeat
+            .start(self.client.clone(), crate::names(volumes));
         // A Pod that is created from now on cannot mount the volumes.
         let namespace = hold.record.namespace.clone();
         let mut pods = self.pods(&namespace).await?;
@@ -418,11 +425,17 @@ impl Operator {
             self.remove_reader(&claim).await?;
         }
 
+        self.heartbeat.stop();
         let mut held: Vec<PersistentVolume> =
             self.client.list(None, &ListParams::default()).await?;
         held.retain(|object| hold.claims().any(|claim| Some(claim) == claim_of(object)));
         for name in held.iter().flat_map(|object| &object.metadata.name) {
-            annotate(&self.client, name, json!({keys::HOLD: null})).await?;
+            annotate(
+                &self.client,
+                name,
+                json!({keys::HOLD: null, keys::HOLD_RENEWED: null}),
+            )
+            .await?;
         }
 
         self.release_other_users(hold).await?;
@@ -501,6 +514,7 @@ impl Operator {
     }
 
     pub(super) async fn abandon_hold(&self) {
+        self.heartbeat.stop();
         let Some(mut hold) = self.hold.lock().take() else {
             return;
         };

@@ -54,6 +54,11 @@ pub(super) fn list<'d>(
     }
 
     let mut list = ProblemList::default();
+    let maintenance = if groups.is_empty() {
+        Vec::new()
+    } else {
+        super::maintenance::list(&grouping)
+    };
     for (key, mut members) in groups {
         // The first speaks for all: one that is broken for good, and a node before its Pods.
         members.sort_by_cached_key(|one| {
@@ -62,8 +67,11 @@ pub(super) fn list<'d>(
             (grouping.is_settling(one), is_warning, is_of_pod)
         });
         let mut problem = grouping.problem(key, &members);
-        let is_in_progress =
-            grouping.is_settling(members[0]) || grouping.is_passing_outage(&problem);
+        let is_in_progress = maintenance
+            .iter()
+            .any(|work| work.explain(&grouping, &mut problem))
+            || grouping.is_settling(members[0])
+            || grouping.is_passing_outage(&problem);
         problem.report = report(&problem, &members, is_in_progress);
         match is_in_progress {
             true => list.in_progress.push(problem),
@@ -137,7 +145,7 @@ fn report(problem: &Problem, members: &[&Diagnosis], is_in_progress: bool) -> St
 
 impl<'a> Grouping<'_, 'a> {
     /// From the lists that the overview has read.
-    fn object(&self, subject: &Subject) -> Option<&'a Value> {
+    pub(super) fn object(&self, subject: &Subject) -> Option<&'a Value> {
         let scope = subject.kind.scope(self.namespace);
         let mut all = self.reader.list_detail(subject.kind, scope).iter();
         all.find(|one| one.name() == subject.name && one.namespace() == subject.namespace)
@@ -355,9 +363,9 @@ impl<'a> Grouping<'_, 'a> {
         let holders = [subject, &namespace].into_iter();
         let mut values = holders.filter_map(|one| self.object(one)?.annotation(keys::SILENCE));
         // The object's own annotation decides, so that one workload can be heard in a silenced namespace.
-        values.next().is_some_and(|value| {
-            ["true", "yes", "on", "1"].contains(&value.trim().to_ascii_lowercase().as_str())
-        })
+        values
+            .next()
+            .is_some_and(|value| sampan_types::switch(value) == Some(true))
     }
 
     fn problem(&self, key: String, members: &[&Diagnosis]) -> Problem {

@@ -1,0 +1,74 @@
+//! A restore, an undo or a move that makes progress. The apps that it has stopped are no problem.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use sampan_types::app::App;
+use sampan_types::backup::is_hold_renewed;
+use sampan_types::keys;
+
+use super::backup::volume_of;
+use super::claim::claim_names;
+use super::grouping::Grouping;
+use crate::json::Json as _;
+use crate::kind::{Kind, Subject};
+use crate::problems::{Problem, Severity};
+use crate::report::{Layer, one_line};
+
+/// A volume whose command has renewed its hold.
+pub(super) struct Maintenance<'a> {
+    reason: &'a str,
+    /// Those of its claim and of that claim's Pods.
+    apps: BTreeSet<App>,
+}
+
+pub(super) fn list<'a>(grouping: &Grouping<'_, 'a>) -> Vec<Maintenance<'a>> {
+    let Grouping { reader, namespace } = grouping;
+    let now = Timestamp::from_second(reader.facts.now).unwrap_or_default();
+    let claims = reader
+        .list_detail(Kind::PersistentVolumeClaim, namespace)
+        .iter();
+    claims
+        .filter_map(|claim| {
+            let volume = volume_of(reader, claim).ok()??;
+            volume
+                .annotation(keys::HOLD_RENEWED)
+                .filter(|time| is_hold_renewed(time, now))?;
+            let pods = reader
+                .list_detail(Kind::Pod, namespace)
+                .iter()
+                .filter(|pod| {
+                    pod.namespace() == claim.namespace()
+                        && claim_names(pod).any(|(name, _)| name == claim.name())
+                });
+            let workloads = pods
+                .filter_map(|pod| grouping.object(&grouping.owner(&Subject::of(Kind::Pod, pod))));
+            Some(Maintenance {
+                reason: volume.annotation(keys::HOLD)?,
+                apps: workloads.chain([claim]).map(App::of).collect(),
+            })
+        })
+        .collect()
+}
+
+impl Maintenance<'_> {
+    /// Rewrites the problem and returns true if this accounts for it. Another app's Pod quotes the reason of the hold.
+    pub(super) fn explain(&self, grouping: &Grouping<'_, '_>, problem: &mut Problem) -> bool {
+        let is_stopped = |subject: &Subject| {
+            grouping
+                .object(subject)
+                .is_some_and(|object| self.apps.contains(&App::of(object)))
+        };
+        let is_of_apps = !problem.affects.is_empty() && problem.affects.iter().all(is_stopped);
+        let is_outage = problem.severity == Severity::Critical
+            && ![Layer::Api, Layer::Store, Layer::Node].contains(&problem.layer);
+        let is_explained = (is_of_apps && is_outage) || problem.detail.contains(self.reason);
+        if !is_explained {
+            return false;
+        }
+        problem.cause = one_line(&format!("Maintenance: {}.", self.reason));
+        problem.detail.clone_from(&problem.cause);
+        "sampan status".clone_into(&mut problem.next);
+        true
+    }
+}

@@ -1,9 +1,12 @@
 //! One row for each Deployment, StatefulSet, DaemonSet and operator's Pod: its link, version, memory, disk, last backup and replicas.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::join_all;
 use sampan_api::json::{Json as _, has_labels, selects};
 use sampan_api::{GroupVersionResource, Target};
 use sampan_diagnose::{Failure, Kind, Query};
+use sampan_types::app::App;
 use serde_json::{Value, json};
 
 use crate::links::{self, Link};
@@ -62,7 +65,16 @@ pub(crate) async fn apps(dashboard: &Dashboard, namespace: &str) -> Result<Value
     let pods = pods.unwrap_or_default();
     let pods = pods.list("items").iter().filter_map(operated);
     rows.extend(pods.map(|pod| row(Kind::Pod, &pod, &related)));
-    rows.sort_by_cached_key(|row| (row["link"].is_null(), row.text("name").to_owned()));
+    let app_of = |row: &Value| ["app", "namespace"].map(|field| row.text(field).to_owned());
+    let linked = BTreeSet::from_iter(rows.iter().filter(|row| row.has("link")).map(app_of));
+    rows.sort_by_cached_key(|row| {
+        (
+            !linked.contains(&app_of(row)),
+            app_of(row),
+            row["link"].is_null(),
+            row.text("name").to_owned(),
+        )
+    });
     Ok(rows.into())
 }
 
@@ -101,7 +113,7 @@ fn row(kind: Kind, workload: &Value, related: &Related<'_>) -> Value {
     };
     let claims = own_claims(workload, related.claims);
     json!({
-        "kind": kind, "namespace": workload.namespace(), "name": workload.name(),
+        "kind": kind, "namespace": workload.namespace(), "name": workload.name(), "app": App::of(workload).title(),
         "ready": workload.int(ready), "desired": workload.int(desired),
         "image": image, "version": version(image), "link": link(workload, related),
         "memory": memory(workload, related.pod_metrics), "backup": backup(&claims), "disk": disk(&claims),

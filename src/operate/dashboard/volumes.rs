@@ -3,6 +3,7 @@
 use sampan_api::json::Json as _;
 use sampan_diagnose::backup::status_of;
 use sampan_diagnose::{Kind, Query, Source};
+use sampan_types::app::volume_title;
 use sampan_types::backup::Consistency;
 use sampan_types::keys;
 use serde_json::{Value, json};
@@ -17,7 +18,19 @@ pub(crate) async fn volumes(source: &Source, namespace: &str) -> Value {
     let query = Query::List(Kind::PersistentVolume, String::new());
     let volumes = source.fetch(&query).await.ok();
     let rows = claims.list("items").iter();
-    let mut rows = Vec::from_iter(rows.map(|claim| claim_row(claim, volumes.as_ref())));
+    let namespaces = source
+        .fetch(&Query::List(Kind::Namespace, String::new()))
+        .await
+        .unwrap_or_default();
+    let mut rows = Vec::from_iter(rows.map(|claim| {
+        let own = namespaces
+            .list("items")
+            .iter()
+            .find(|namespace| namespace.name() == claim.namespace());
+        let mut row = claim_row(claim, volumes.as_ref());
+        row["title"] = volume_title(claim, own.unwrap_or(&Value::Null)).into();
+        row
+    }));
     rows.sort_by_key(|row| row.int("backup.failures") == 0);
     rows.into()
 }
@@ -33,9 +46,18 @@ fn claim_row(claim: &Value, volumes: Option<&Value>) -> Value {
             "failures": status.failures, "error": status.error,
         })
     });
+    // A Compose file asks for no size, and only a replicated volume has one.
+    let is_replicated = volume.is_some_and(|volume| {
+        volume.annotation("pv.kubernetes.io/provisioned-by") == Some(keys::REPLICATED_PROVISIONER)
+    });
+    let capacity = if claim.annotation(keys::COMPOSE_SOURCE).is_some() && !is_replicated {
+        ""
+    } else {
+        claim.text("status.capacity.storage")
+    };
     json!({
         "namespace": claim.namespace(), "name": claim.name(), "phase": claim.text("status.phase"),
-        "capacity": claim.text("status.capacity.storage"), "node": volume.and_then(|one| one.annotation(keys::VOLUME_NODE)),
+        "capacity": capacity, "node": volume.and_then(|one| one.annotation(keys::VOLUME_NODE)),
         "backup": backup, "partial": volumes.is_none(),
     })
 }

@@ -24,7 +24,7 @@ pub enum AppState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct App {
     pub subject: Subject,
-    /// The subject's name; for a Pod that an operator has made, the name of its owner.
+    /// The name of its project or release, or else the subject's; for a Pod that an operator has made, the name of its owner.
     pub name: String,
     pub state: AppState,
     /// The [key](crate::problems::Problem::key) of its worst problem.

@@ -189,7 +189,7 @@ function describeApp(app) {
   return {
     ...app, ...(areAppsKnown ? verdictOf(app) : { state: "unknown" }), days, hour, uptime: uptime(record.days), hourUptime: uptime(record.hour ?? []),
     memory: memory && size(memory), backup: backup && backupState(backup),
-    disk: disk?.capacity && (disk.used == null ? ["", size(disk.capacity), "claimed"] : ["", size(disk.used), `of ${size(disk.capacity)}`]),
+    disk: disk?.used == null ? disk?.capacity && ["", size(disk.capacity), "claimed"] : ["", size(disk.used), disk.capacity ? `of ${size(disk.capacity)}` : "disk"],
   };
 }
 
@@ -198,12 +198,22 @@ function fact(name, [state, value, label]) {
   return element("span", { class: `fact ${name} ${state} ${value ? "" : "none"}` }, value || "–", label && element("small", {}, label));
 }
 
+/** The project or release of a workload. A server of an earlier release sends none. */
+const titleOf = ({ app, name }) => app ?? name;
+
+/** Of each app, the workload in the worst state. */
+function worstOfEach(workloads) {
+  const rank = ({ state }) => ["up", "unknown", "starting", "degraded", "down"].indexOf(state);
+  const sorted = [...workloads].sort((first, second) => rank(first) - rank(second));
+  return [...new Map(sorted.map((workload) => [`${workload.namespace}/${titleOf(workload)}`, workload])).values()];
+}
+
 function appRow(app) {
   const { name, namespace, link, image, version, ready, desired, state, restarts, problem } = app;
   const program = image.split("@")[0].split("/").at(-1).split(":")[0];
   return element("li", { class: APP_STATES[state] },
     span("pill", state),
-    objectLink(app, element("strong", {}, name), span("muted", dotted(namespace, ready > 0 && ready < desired && `${ready} of ${desired} ready`))),
+    objectLink(app, element("strong", {}, titleOf(app)), span("muted", dotted(titleOf(app) !== name && name, namespace, ready > 0 && ready < desired && `${ready} of ${desired} ready`))),
     element("div", { class: "about" },
       link && element("a", { class: "open", href: link, target: "_blank", rel: "noreferrer" }, link.replace(/^https?:\/\/|\/$/g, "")),
       element("span", { class: "muted version", title: image }, program === name ? version : `${program} ${version}`)),
@@ -216,7 +226,8 @@ function appRow(app) {
 
 const figure = (label, value, state) => element("div", { class: state }, element("dd", {}, `${value}`), element("dt", {}, label));
 
-function drawSummary(all) {
+function drawSummary(workloads) {
+  const all = worstOfEach(workloads);
   const count = (state) => all.filter((app) => app.state === state).length;
   const are = (number, state) => `${counted(number, "app")} ${number === 1 ? "is" : "are"} ${state}`;
   const worst = ["down", "degraded", "starting", "unknown"].find(count);
@@ -226,14 +237,14 @@ function drawSummary(all) {
     : worst ? [APP_STATES[worst], are(count(worst), worst)]
     : count("up") ? ["ok", (isAll ? "All " : "") + are(count("up"), "up")] : ["skipped", "No app is running"];
   const others = overview.problems.length;
-  const names = all.filter((app) => app.state === worst).map((app) => app.name);
+  const names = all.filter((app) => app.state === worst).map(titleOf);
   const note = !isKnown ? "" : worst ? names.slice(0, 4).join(", ") + (names.length > 4 ? ` and ${names.length - 4} more` : "")
     : others ? `${counted(others, "problem")} to look at`
     : past.incidents.length ? `The last problem ended ${age(past.incidents[0].to)}` : "";
   draw("headline", [state, text, note], () => [
     element("b", { class: state, "aria-hidden": "true" }, { ok: "✓", skipped: "?" }[state] ?? "!"), element("div", {}, element("strong", {}, text), muted(note))]);
 
-  const recorded = past.apps.filter(({ object }) => all.some((app) => isSame(app, object)));
+  const recorded = past.apps.filter(({ object }) => workloads.some((app) => isSame(app, object)));
   const totals = [["Up", count("up"), "ok"], ["Degraded", count("degraded"), "unseen"], ["Down", count("down"), "broken"]]
     .map(([label, value, state]) => (isKnown ? [label, value, state] : [label, "?"]));
   totals.push(["Last hour", uptime(recorded.flatMap(({ hour }) => hour ?? [])) || "–"], ["30 days", uptime(recorded.flatMap(({ days }) => days)) || "–"]);
@@ -256,7 +267,7 @@ function drawApps() {
   drawApp(all.find(isCurrent));
 
   const words = $("filter").value.toLowerCase().split(/\s+/);
-  const matches = ({ namespace, name, image, link, state }) => words.every((word) => `${namespace} ${name} ${image} ${link ?? ""} ${state}`.toLowerCase().includes(word));
+  const matches = ({ namespace, app, name, image, link, state }) => words.every((word) => `${namespace} ${app ?? ""} ${name} ${image} ${link ?? ""} ${state}`.toLowerCase().includes(word));
   const rank = (app) => Object.keys(APP_STATES).indexOf(app.state);
   const rows = all.filter(matches).sort((app, other) => rank(app) - rank(other));
   draw("apps", [rows, chosen(), areAppsKnown], () => limited(rows, appRow, areAppsKnown && "No apps"));
@@ -390,7 +401,7 @@ function drawVolumes(volumes) {
     const { namespace, name, capacity, node, backup } = volume;
     const [state, text] = describe(volume);
     return element("li", { class: state },
-      line(span("dot"), element("a", { href: linkTo({ kind: "PersistentVolumeClaim", namespace, name }) }, element("strong", {}, name)),
+      line(span("dot"), element("a", { href: linkTo({ kind: "PersistentVolumeClaim", namespace, name }) }, element("strong", {}, volume.title ?? name)),
         span("muted", dotted(namespace, capacity, node && `on ${node}`)), span("muted end", text)),
       backup?.error && muted(backup.error));
   };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sampan_types::app::AppKind;
 use serde_json::Value;
 
 use super::grouping::{Grouping, key_of, maker};
@@ -45,7 +46,7 @@ pub(super) fn list(
                 state(works(reader, kind, object, own), worst, is_cut_off)
             };
             apps.push(App {
-                name: name_of(kind, object).to_owned(),
+                name: name_of(kind, object),
                 state,
                 problem: worst.map(|problem| problem.key.clone()),
                 restarts: restarts.get(&key_of(&subject)).copied().unwrap_or(0),
@@ -57,11 +58,15 @@ pub(super) fn list(
     apps
 }
 
-/// An operator names its Pods after the resource that the owner has written.
-pub(super) fn name_of(kind: Kind, object: &Value) -> &str {
+/// The name of its project or release. Otherwise its own, but an operator names its Pods after the resource that the owner has written.
+pub(super) fn name_of(kind: Kind, object: &Value) -> String {
+    let app = sampan_types::app::App::of(object);
     match object.controller() {
-        Some(owner) if kind == Kind::Pod && owner["kind"] != "Node" => owner.text("name"),
-        _ => object.name(),
+        _ if app.kind != AppKind::Workload => crate::report::one_line(&app.name),
+        Some(owner) if kind == Kind::Pod && owner["kind"] != "Node" => {
+            owner.text("name").to_owned()
+        }
+        _ => object.name().to_owned(),
     }
 }
 

@@ -452,13 +452,12 @@ impl<'a> Grouping<'_, 'a> {
         {
             let name = match self.object(subject) {
                 Some(object) => apps::name_of(subject.kind, object),
-                None => &subject.name,
+                None => subject.name.clone(),
             };
-            if !problem.apps.iter().any(|known| known == name) {
-                problem.apps.push(name.to_owned());
+            if !problem.apps.contains(&name) {
+                problem.apps.push(name);
             }
         }
-
         let app = problem
             .affects
             .iter()

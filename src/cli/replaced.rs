@@ -1,5 +1,7 @@
 //! `sampan replaced`: lists and removes the data that was set aside on this machine.
 
+mod expiring;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +12,9 @@ use jiff::Timestamp;
 use sampan_backup::replaced::{self, ClusterVolumes, Kind, Listing, Needs, ReplacedData, Size};
 use sampan_client::Client;
 use sampan_config::Settings;
+use sampan_types::inventory::Inventory;
 use sampan_volumes::local_storage::inventory;
+use sampan_volumes::local_storage::trash::Trash;
 
 use crate::options::{Installation, local_command};
 use crate::status::ClientConfig;
@@ -52,12 +56,22 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     for error in &errors {
         print::warn(format_args!("sampan: warning: {error}"));
     }
+    let agent_dir = settings.agent_dir();
+    let mut copies = expiring::update_copies(&agent_dir)?;
     if let Some(paths) = matches.get_many::<PathBuf>(PATHS) {
-        select(&mut found, paths)?;
+        copies.retain(|copy| paths.clone().any(|path| *path == copy.directory));
+        select(
+            &mut found,
+            paths.filter(|path| copies.iter().all(|copy| copy.directory != **path)),
+        )?;
     }
 
     if !found.is_empty() {
-        let removable = list(&found, &Needs::observe(settings, cluster.as_ref())?);
+        let removable = list(
+            &found,
+            &Needs::observe(settings, cluster.as_ref())?,
+            &own_inventory(settings, cluster.is_some()),
+        );
         if matches.get_flag(REMOVE) {
             anyhow::ensure!(
                 !removable.is_empty(),
@@ -74,8 +88,19 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         } else if !removable.is_empty() {
             print::warn("To delete them: sudo sampan replaced --remove [PATH...]");
         }
-    } else if errors.is_empty() {
+    } else if errors.is_empty() && !matches.contains_id(PATHS) {
         print::say("No replaced data was found on this machine.");
+    }
+    expiring::list(
+        &copies,
+        (!matches.contains_id(PATHS)).then(|| Trash::new(&agent_dir)),
+    );
+    if matches.get_flag(REMOVE) && matches.contains_id(PATHS) && !copies.is_empty() {
+        anyhow::ensure!(
+            cluster.is_some_and(|cluster| !cluster.has_hold),
+            "the copies stay, because an undo may be using them"
+        );
+        expiring::remove(&agent_dir, copies, matches.get_flag(YES))?;
     }
     anyhow::ensure!(errors.is_empty(), "the list may be incomplete");
     Ok(())
@@ -104,9 +129,40 @@ fn shown(data: &ReplacedData) -> String {
     data.path.to_string_lossy().replace(char::is_control, "?")
 }
 
+/// Empty if the cluster does not respond.
+fn own_inventory(settings: &Settings, is_reachable: bool) -> Inventory {
+    let name = sampan_data_dir::stored_node_name(settings).filter(|_| is_reachable);
+    let node = name.and_then(|name| {
+        request(ClientConfig::of(settings), async |client| {
+            client.get(None, &name).await
+        })
+        .ok()
+    });
+    node.as_ref().map(Inventory::of).unwrap_or_default()
+}
+
+fn way_back(data: &ReplacedData, inventory: &Inventory) -> String {
+    if let Some(listed) = inventory
+        .volumes
+        .iter()
+        .find(|listed| listed.path.file_name() == data.path.file_name())
+    {
+        return listed.command();
+    }
+    let advice = match data.kind {
+        Kind::Volume => "stop its app, and copy the files back",
+        Kind::Replica => "mount its image read-only, and copy the files",
+        Kind::Server | Kind::Store | Kind::Keys => {
+            "only by hand; prefer `sampan restore` with a backup of that time"
+        }
+        Kind::Damaged => "none; it is kept for inspection",
+    };
+    advice.to_owned()
+}
+
 /// Prints the table, and returns the entries that may be removed.
-fn list(found: &[ReplacedData], needs: &Needs<'_>) -> Vec<ReplacedData> {
-    let mut rows = vec![["KIND", "SIZE", "AGE", "PATH", "STATUS"].map(String::from)];
+fn list(found: &[ReplacedData], needs: &Needs<'_>, inventory: &Inventory) -> Vec<ReplacedData> {
+    let mut rows = vec![["KIND", "SIZE", "AGE", "PATH", "STATUS", "WAY BACK"].map(String::from)];
     let mut removable = Vec::new();
     for data in found {
         let size = Size::of(data, None);
@@ -127,6 +183,7 @@ fn list(found: &[ReplacedData], needs: &Needs<'_>) -> Vec<ReplacedData> {
             sampan_api::table::human_duration(age),
             shown(data),
             status,
+            way_back(data, inventory),
         ]);
     }
     print::table(&rows).into_iter().for_each(print::say);

@@ -6,7 +6,7 @@
 
 pub mod client;
 pub mod coordinator;
-pub(crate) mod copy;
+pub mod copy;
 pub mod history;
 #[cfg(test)]
 mod tests;

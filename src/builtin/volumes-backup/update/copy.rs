@@ -37,7 +37,7 @@ pub(crate) const TOO_SLOW: &str = "the copy would take over a minute";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Upload {
+pub enum Upload {
     Pending,
     Done,
     /// The link is metered.
@@ -45,20 +45,20 @@ pub(crate) enum Upload {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct LocalCopy {
+pub struct LocalCopy {
     format: u64,
     /// Holds [`DATA`].
-    pub(crate) directory: PathBuf,
-    pub(crate) snapshot: Snapshot,
+    pub directory: PathBuf,
+    pub snapshot: Snapshot,
     /// The images that last ran on this data.
     images: Vec<String>,
     /// Version 0.5 recorded none.
     update: Option<Box<Update>>,
-    pub(crate) upload: Upload,
+    pub upload: Upload,
 }
 
 impl LocalCopy {
-    pub(crate) fn list(agent_dir: &Path) -> Result<Vec<Self>, disk::Error> {
+    pub fn list(agent_dir: &Path) -> Result<Vec<Self>, disk::Error> {
         let mut files = disk::list(&agent_dir.join(RECORDS))?.unwrap_or_default();
         files.retain(|file| file.extension().is_some_and(|end| end == "json"));
         let read = |file: &PathBuf| {
@@ -100,7 +100,7 @@ impl LocalCopy {
         )?)
     }
 
-    pub(crate) fn remove(mut self, agent_dir: &Path) -> anyhow::Result<()> {
+    pub fn remove(mut self, agent_dir: &Path) -> anyhow::Result<()> {
         sampan_util::fstab::check_volume(&self.directory)?;
         // Half a copy must never be restored, and a full disk takes no new record.
         self.snapshot.consistency = Consistency::Incomplete;

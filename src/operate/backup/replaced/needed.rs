@@ -23,6 +23,8 @@ use super::{Kind, ReplacedData, resolve, search};
 pub struct ClusterVolumes {
     /// Those of all `local` and hostPath PersistentVolumes.
     pub paths: Vec<PathBuf>,
+    /// Whether a restore, a move or an undo of any volume is unfinished.
+    pub has_hold: bool,
     /// For each volume that is being restored or moved, and each claim without one: how the name of its directory ends.
     unsettled: Vec<String>,
 }
@@ -46,6 +48,7 @@ impl ClusterVolumes {
                     .map(PathBuf::from)
             });
             let has = |key| annotation(&volume.metadata, key).is_some();
+            cluster.has_hold |= has(keys::HOLD);
             if has(keys::HOLD) || has(keys::RECOVER) {
                 let name = path.as_deref().and_then(Path::file_name);
                 cluster

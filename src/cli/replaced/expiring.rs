@@ -1,0 +1,95 @@
+//! The data on this machine that was set aside and expires by itself: the copies from before updates, and the trash.
+
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use sampan_volumes::local_storage::trash::Trash;
+use sampan_volumes_backup::update::copy::{LocalCopy, Upload};
+
+use crate::{confirm, print};
+
+/// Without those that are being taken.
+pub(super) fn update_copies(agent_dir: &Path) -> anyhow::Result<Vec<LocalCopy>> {
+    let mut copies = LocalCopy::list(agent_dir)?;
+    copies.retain(|copy| copy.snapshot.is_complete());
+    Ok(copies)
+}
+
+/// Prints a table of them, if there are any.
+pub(super) fn list(copies: &[LocalCopy], trash: Option<Trash>) {
+    let mut rows = vec![["KIND", "AGE", "PATH", "STATUS", "WAY BACK"].map(String::from)];
+    let mut add = |kind: &str, since: Timestamp, path: &PathBuf, status: &str, command: String| {
+        let age =
+            sampan_api::table::human_duration(Timestamp::now().duration_since(since).as_secs());
+        rows.push(
+            [kind, &age, &path.to_string_lossy(), status, &command]
+                .map(|text| text.replace(char::is_control, "?")),
+        );
+    };
+    for LocalCopy {
+        snapshot,
+        directory,
+        upload,
+        ..
+    } in copies
+    {
+        let (namespace, claim) = snapshot.host.split_once('/').unwrap_or_default();
+        let status = if *upload == Upload::Done {
+            "uploaded"
+        } else {
+            "the only copy"
+        };
+        add(
+            "update",
+            snapshot.time,
+            directory,
+            &format!(
+                "{}, {status}",
+                crate::backup::size(snapshot.allocated_bytes)
+            ),
+            format!(
+                "sampan undo pvc/{claim} -n {namespace} --before {:.8}",
+                snapshot.run
+            ),
+        );
+    }
+    for entry in trash.iter().flat_map(Trash::list) {
+        let (namespace, claim) = entry.claim.split_once('/').unwrap_or_default();
+        add(
+            "trash",
+            entry.deleted,
+            &entry.path(),
+            "see `sampan volume trash`",
+            format!(
+                "sampan volume restore {claim} -n {namespace} --from-trash {}",
+                entry.volume
+            ),
+        );
+    }
+    if rows.len() > 1 {
+        print::say(
+            "\nThese expire by themselves. --remove deletes an update's copy only if you name its path.",
+        );
+        print::table(&rows).into_iter().for_each(print::say);
+    }
+}
+
+pub(super) fn remove(
+    agent_dir: &Path,
+    copies: Vec<LocalCopy>,
+    is_confirmed: bool,
+) -> anyhow::Result<()> {
+    for copy in copies {
+        let path = copy
+            .directory
+            .to_string_lossy()
+            .replace(char::is_control, "?");
+        if !is_confirmed {
+            anyhow::ensure!(confirm::is_interactive(), "nothing was removed; add --yes");
+            confirm::ask("This deletes for good:", std::slice::from_ref(&path))?;
+        }
+        copy.remove(agent_dir)?;
+        print::say(format_args!("removed {path}"));
+    }
+    Ok(())
+}

@@ -5,6 +5,8 @@
 
 mod backup;
 mod images;
+#[cfg(test)]
+mod model;
 mod question;
 pub(super) mod sharing;
 mod workloads;

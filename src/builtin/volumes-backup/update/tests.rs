@@ -453,3 +453,44 @@ fn a_shared_claim_stays_and_a_joint_update_of_it_is_not_halved() {
         Err(UndoError::UpdatedTogether { .. })
     ));
 }
+
+#[test]
+fn an_update_of_a_client_copies_its_database_once_and_is_undone_with_it() {
+    let mut database = ImageHistory::default();
+    let named = ContainerImage::named("postgres:17");
+    database.images.insert("StatefulSet/db/db".into(), named);
+    let web = after(&[1, 2]);
+    let undo_app = |database: &ImageHistory| {
+        let claims = [("web", &web), ("db", database)].map(|(claim, history)| ClaimHistory {
+            claim: claim.into(),
+            history: history.clone(),
+            ..ClaimHistory::default()
+        });
+        let subject = UndoSubject::App(
+            sampan_types::app::App::of(&json!({})),
+            ["Deployment/web".into(), "StatefulSet/db".into()].into(),
+        );
+        undo::plan(&claims, &Images::new(), &subject, &UpdateChoice::Last)
+    };
+    assert!(
+        matches!(undo_app(&database), Err(UndoError::MissingCopy { claim, .. }) if claim == "db")
+    );
+
+    let mut start = client::ClientStart {
+        key: APP.into(),
+        image: image(2),
+        previous: Some(image(1)),
+        pod: "1".into(),
+        ..Default::default()
+    };
+    assert!(!database.admit_client(&start, Timestamp::now()));
+    database.push(database.complete(&web.updates[0]));
+    let plan = undo_app(&database).unwrap().unwrap();
+    assert_eq!(Vec::from_iter(plan.updates.keys()), ["db", "web"]);
+    assert_eq!(Vec::from_iter(plan.images.keys()), [APP]);
+
+    start.pod = "second replica".into();
+    assert!(database.admit_client(&start, Timestamp::now()));
+    start.may_be_retry = true;
+    assert!(!database.admit_client(&start, Timestamp::now()));
+}

@@ -1,5 +1,6 @@
 //! `sampan compose` on a real node, from the move out of Docker to `down -v`. Replication is in `tests/vm/replicated`.
 
+mod app;
 mod commands;
 mod docker;
 mod host;

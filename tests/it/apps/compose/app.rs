@@ -1,0 +1,146 @@
+//! `sampan app` on a Helm release whose database is a workload of its own, and on a Compose project.
+
+use serde_json::{Value, json};
+
+use super::assert_has;
+use super::host::{Host, write_image};
+use crate::support::{attempt, eventually, tools};
+
+#[test]
+fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
+    let host = &Host::start(|images| {
+        for name in ["old", "new"] {
+            write_image(images, name, &[], |_| {});
+        }
+    });
+    host.run("", "sampan backup setup $PWD/backups --max-pause=5m");
+    write_chart(host);
+    upgrade(host, "old");
+    assert_eq!(append(host, "1"), ["old 1", "old 1"]);
+    assert_has(
+        &host.run("", "sampan app list"),
+        &[
+            "wiki",
+            "statefulset/db,statefulset/web",
+            "data-db-0,data-web-0",
+        ],
+    );
+    assert_has(
+        &host.refusal("", "sampan app restore wika --yes"),
+        &["there is no app"],
+    );
+
+    host.run("", "sampan app backup wiki");
+    append(host, "x");
+    assert_has(
+        &host.run("", "sampan app snapshots wiki"),
+        &["data-db-0", "data-web-0"],
+    );
+    host.run("", "sampan app restore wiki --yes");
+    assert_eq!(append(host, "2"), ["old 12", "old 12"]);
+
+    upgrade(host, "new");
+    assert_eq!(append(host, "x"), ["new 12x", "old 12x"]);
+    assert_has(
+        &host.refusal("", "sampan app restore wiki --yes"),
+        &["choose what to restore", "sampan app undo wiki"],
+    );
+    assert_has(
+        &host.refusal("", "sampan undo statefulset/web </dev/null"),
+        &["stay as the update left them: data-db-0"],
+    );
+    assert_has(
+        &host.run("", "sampan app undo wiki --yes"),
+        &["other clients lose their writes"],
+    );
+    assert_eq!(append(host, "3"), ["old 123", "old 123"]);
+
+    upgrade(host, "new");
+    assert_eq!(append(host, "x"), ["new 123x", "old 123x"]);
+    host.run("", "sampan app undo wiki --exclude data-db-0 --yes");
+    assert_eq!(append(host, "4"), ["old 1234", "old 123x4"]);
+
+    a_project_is_restored_without_a_trace_or_its_shared_directory(host);
+}
+
+fn a_project_is_restored_without_a_trace_or_its_shared_directory(host: &Host) {
+    host.write_file("share/records", "1");
+    for project in ["player", "archive"] {
+        let web = json!({"image": "sampan.test/old:1", "restart": "always", "volumes": ["./data:/data", "../share:/share"]});
+        host.write_file(
+            &format!("{project}/compose.yaml"),
+            &json!({"services": {"web": web}}).to_string(),
+        );
+        host.write_file(&format!("{project}/data/records"), "1");
+        host.run(project, "sampan compose up");
+    }
+    host.run(
+        "player",
+        "sampan app backup player; printf 2 | tee -a data/records ../share/records",
+    );
+
+    assert_has(
+        &host.run("player", "sampan compose restore --yes"),
+        &["./data", "project archive can write to it too"],
+    );
+    assert_eq!(
+        host.run("", "paste player/data/records share/records"),
+        "1\t12"
+    );
+    assert_eq!(host.run("", "ls -A player/data"), "records");
+    assert_has(
+        &host.run("", "sampan replaced"),
+        &["WAY BACK", "player/.sampan-backup"],
+    );
+}
+
+fn write_chart(host: &Host) {
+    let workload = |name: &str, version: &str| -> Value {
+        let labels = json!({"app.kubernetes.io/instance": "wiki", "app": name});
+        let container = json!({"name": "c", "image": format!("sampan.test/{version}:1"), "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
+        json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": name}, "spec": {
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}},
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}],
+        }})
+    };
+    host.write_file(
+        "chart/Chart.yaml",
+        "apiVersion: v2\nname: wiki\nversion: 1.0.0\n",
+    );
+    host.write_file(
+        "chart/templates/db.yaml",
+        &workload("db", "old").to_string(),
+    );
+    host.write_file(
+        "chart/templates/web.yaml",
+        &workload("web", "{{ .Values.version }}").to_string(),
+    );
+}
+
+fn upgrade(host: &Host, version: &str) {
+    host.run(
+        "",
+        &format!(
+            "{}/bin/helm upgrade --install wiki ./chart --wait --set version={version}",
+            tools().display()
+        ),
+    );
+}
+
+/// Appends to the records of `web` and `db`. Returns the version and the records of each.
+fn append(host: &Host, record: &str) -> [String; 2] {
+    let script = format!(
+        "printf {record} >>/data/records; echo $(cat /www/index.html) $(cat /data/records)"
+    );
+    ["web-0", "db-0"].map(|pod| {
+        let output = eventually(&format!("{pod} writes"), || {
+            attempt(
+                &mut host
+                    .server
+                    .kubectl_args(&["exec", pod, "--", "sh", "-c", &script]),
+            )
+        });
+        output.trim().to_owned()
+    })
+}

@@ -60,6 +60,8 @@ pub(super) const TABLE: &[Event] = &[
     slow("volume-restore", volume_restore),
     slow("undo", super::undo::by_manifest),
     slow("compose-undo", super::undo::by_compose),
+    slow("helm-undo", super::undo::by_helm),
+    slow("shared-undo", super::undo::beside_another_project),
     quick("volume-move", volume_move),
     slow("ca-rotation", ca_rotation),
     slow("uplink-flaps", shed::uplink_flaps),

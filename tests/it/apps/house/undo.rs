@@ -9,8 +9,8 @@ use super::checks::{containing, poll};
 use super::events::{power_off_all, power_on_all};
 use super::messages;
 use super::setup::{AGENT, House, KUBECTL};
-use crate::support::image;
 use crate::support::power::Unsynced;
+use crate::support::{image, tools};
 
 const DATABASE: &str = r#"
 if [ ! -e /pg/db ]; then
@@ -87,13 +87,124 @@ pub(super) fn by_compose(house: &mut House) {
     installation.run(house);
 }
 
+/// PostgreSQL is a StatefulSet of its own, on another machine than the app, which has no volume.
+pub(super) fn by_helm(house: &mut House) {
+    let workload = |kind: &str, node: usize, container: serde_json::Value| {
+        let labels = json!({"app.kubernetes.io/instance": "ledger", "app": container["name"]});
+        let pod = json!({"nodeSelector": {"kubernetes.io/hostname": house.machines[node].name}, "securityContext": {"runAsUser": 70}, "containers": [container]});
+        json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": container["name"]},
+            "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}})
+    };
+    let mut database = workload(
+        "StatefulSet",
+        0,
+        json!({"name": "db", "image": "registry.test/ledger:1", "command": ["sh", "/database"], "volumeMounts": [{"name": "data", "mountPath": "/pg"}]}),
+    );
+    database["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}]);
+    let mut app = workload(
+        "Deployment",
+        AGENT,
+        json!({"name": "app", "image": "registry.test/ledger:{{ .Values.version }}", "command": ["sh", "/app"], "env": [{"name": "PGHOST", "value": "db"}]}),
+    );
+    app["spec"]["strategy"] = json!({"type": "Recreate"});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "db"}, "spec": {"selector": {"app": "db"}, "ports": [{"port": 5432}]}});
+
+    let chart = house.nas.path().join("ledger");
+    std::fs::create_dir_all(chart.join("templates")).unwrap();
+    std::fs::write(
+        chart.join("Chart.yaml"),
+        "apiVersion: v2\nname: ledger\nversion: 1.0.0\n",
+    )
+    .unwrap();
+    std::fs::write(
+        chart.join("templates/all.yaml"),
+        format!("{database}\n---\n{app}\n---\n{service}\n"),
+    )
+    .unwrap();
+    let installation = Installation {
+        namespace: "ledger",
+        database: "statefulset/db",
+        // Like kubectl's, Helm's clock is not the house's, so it cannot check a certificate's dates.
+        apply: format!(
+            "{}/bin/helm upgrade --install ledger ./ledger -n ledger --create-namespace --set version=$VERSION --kubeconfig=/etc/sampan/sampan.yaml --kube-insecure-skip-tls-verify",
+            tools().display()
+        ),
+        undo: "sampan app undo ledger -n ledger --yes",
+    };
+    installation.run(house);
+}
+
+/// Two projects share a media folder. Each is updated, ruins its own data, and is undone.
+pub(super) fn beside_another_project(house: &mut House) {
+    const PROJECTS: [&str; 2] = ["player", "archive"];
+    let node = &house.machines[AGENT];
+    node.shell("mkdir -p /var/lib/media; : >/var/lib/media/records");
+    let compose = |project: &str, version: u32, command: &str| {
+        shell(
+            house,
+            &format!("VERSION={version} sampan compose -f {project}.yaml {command}"),
+        )
+    };
+    let deploy = |project: &str, version: u32| {
+        push_version(house, project, version);
+        compose(
+            project,
+            version,
+            &format!("up --no-docker-check --node={}", node.name),
+        )
+        .unwrap();
+    };
+    let exec = |project: &str, script: &str| {
+        poll("the service runs", || {
+            compose(project, 1, &format!("exec -T web sh -c '{script}'"))
+        })
+    };
+    for project in PROJECTS {
+        let web = json!({"image": format!("registry.test/{project}:${{VERSION}}"), "command": "sh -c 'trap exit TERM; sleep 99999 & wait'", "restart": "always", "volumes": ["data:/data", "/var/lib/media:/media"]});
+        let file = json!({"name": project, "volumes": {"data": {}}, "services": {"web": web}});
+        std::fs::write(
+            house.nas.path().join(format!("{project}.yaml")),
+            file.to_string(),
+        )
+        .unwrap();
+        deploy(project, 1);
+        exec(project, "printf a | tee -a /data/records /media/records");
+    }
+
+    for [updated, other] in [PROJECTS, [PROJECTS[1], PROJECTS[0]]] {
+        deploy(updated, 2);
+        exec(updated, "echo ruined >/data/records");
+        exec(other, "printf b | tee -a /data/records /media/records");
+        containing(
+            &format!("project {other} can write to it too"),
+            compose(updated, 2, "undo --yes").unwrap(),
+        )
+        .unwrap();
+    }
+
+    for project in PROJECTS {
+        assert_eq!(
+            exec(project, "paste /version /data/records /media/records").trim(),
+            "1\tab\taabb"
+        );
+        compose(project, 1, "down").unwrap();
+        house.machines[0].shell(&format!("{KUBECTL} delete namespace {project}"));
+    }
+    house.start_registry();
+}
+
+fn push_version(house: &House, name: &str, version: u32) {
+    let [archive, base] = ["version.tar", "postgres.tar"].map(|name| house.nas.path().join(name));
+    if !base.exists() {
+        image::write_with(&base, &["postgres:1"], add_programs);
+    }
+    image::write_derived(&archive, &base, "version", &version.to_string());
+    house.registry.as_ref().unwrap().push(name, &archive);
+}
+
 impl Installation {
     fn run(&self, house: &mut House) {
         let namespace = self.namespace;
-        let nas = house.nas.path().to_owned();
-        if !nas.join("postgres.tar").exists() {
-            image::write_with(&nas.join("postgres.tar"), &["postgres:1"], add_programs);
-        }
         self.update(house, 1).unwrap();
 
         self.add_rows_and_break(house, 1);
@@ -125,14 +236,7 @@ impl Installation {
     }
 
     fn update(&self, house: &House, version: u32) -> Result<String, String> {
-        let [archive, base] =
-            ["version.tar", "postgres.tar"].map(|name| house.nas.path().join(name));
-        image::write_derived(&archive, &base, "version", &version.to_string());
-        house
-            .registry
-            .as_ref()
-            .unwrap()
-            .push(self.namespace, &archive);
+        push_version(house, self.namespace, version);
         shell(house, &format!("export VERSION={version}; {}", self.apply))
     }
 

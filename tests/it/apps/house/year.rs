@@ -10,7 +10,7 @@ const PLAN: &str = "
     month measure boot-in-1970 volume-move new-image restart
     month new-disk new-image ca-rotation restart
     month boot-last-year volume-restore new-image power-cut
-    month offline-boot slow-uplink restart new-image undo compose-undo
+    month offline-boot slow-uplink restart new-image undo compose-undo helm-undo shared-undo
     month restore new-image new-address restart
     month dead-agent shed-boots-offline volume-move restart
     month new-router restart no-registry new-image

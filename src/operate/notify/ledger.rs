@@ -192,7 +192,11 @@ fn effect(problem: &Problem, apps: &[App]) -> Option<String> {
     let affected = apps
         .iter()
         .filter(|app| problem.affects.contains(&app.subject));
-    let down = Vec::from_iter(affected.filter(|app| is_critical && app.state == AppState::Down));
+    let mut down =
+        Vec::from_iter(affected.filter(|app| is_critical && app.state == AppState::Down));
+    // An app may have several workloads.
+    let mut seen = BTreeSet::new();
+    down.retain(|app| seen.insert((&app.subject.namespace, &app.name)));
     let name = |name: &str| one_line(name, MAX_NAME_BYTES);
 
     match (&down[..], &problem.apps[..]) {

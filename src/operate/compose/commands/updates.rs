@@ -8,7 +8,7 @@ use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::operator::{AppContents, Protection, RestoreRequest, UndoRequest};
 use sampan_volumes_backup::update::ContainerImage;
 use sampan_volumes_backup::update::history::Update;
-use sampan_volumes_backup::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
+use sampan_volumes_backup::update::undo::UndoPlan;
 use sampan_volumes_backup::update::workload::{self, Images};
 use serde_json::Value;
 

@@ -4,7 +4,7 @@
 //! pure function. The runtime provides queueing, concurrency, back-off, ordered execution, waiting for the cache to
 //! reflect writes, events, spans and metrics.
 //!
-//! A [`Reconciler`](sampan_controllers::Reconciler) is the form with one key, whose informers start on demand.
+//! A [`Reconciler`](crate::Reconciler) is the form with one key, whose informers start on demand.
 
 pub mod execute;
 pub mod metrics;

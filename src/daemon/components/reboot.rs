@@ -1,8 +1,11 @@
 //! The leader's side of `sampan node reboot`. A node's side runs with its [checks](super::checks).
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
 use sampan_client::Client;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
@@ -13,6 +16,9 @@ use sampan_reboot::controller::{self, Server};
 use super::{Component, Context, Disable, Grant, Identity, Instance, Role, addon, joined};
 use crate::problems;
 use crate::server::ServerHost;
+
+/// An upgrade restarts a witness. One that is silent for longer is left to the check of the quorum.
+const WITNESS_RESTART: Duration = Duration::from_mins(5);
 
 const CLUSTER: &[&str] = &[
     "list,watch apiextensions.k8s.io customresourcedefinitions",
@@ -49,6 +55,7 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
         let server = ThisServer {
             host: Arc::clone(&host),
             client: client.clone(),
+            upgrading: Mutex::default(),
         };
         controller::run(client, server, host.settings.server_dir(), stop)
     })
@@ -58,6 +65,8 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
 struct ThisServer {
     host: Arc<ServerHost>,
     client: Client,
+    /// When each witness last reported an upgrade.
+    upgrading: Mutex<HashMap<String, Instant>>,
 }
 
 impl Server for ThisServer {
@@ -71,16 +80,31 @@ impl Server for ThisServer {
         problems::member_list(store).await.members
     }
 
-    /// A witness that does not respond is missing from the quorum, which is checked anyway.
     async fn upgrading_witness(&self) -> Option<String> {
         let own = self.host.plane.datastore.member()?;
-        for member in own.store.members() {
-            if member.server.is_witness
-                && witness::ask(&own.network, &member)
-                    .await
-                    .is_ok_and(|activity| activity.is_upgrading)
+        for member in own
+            .store
+            .members()
+            .into_iter()
+            .filter(|member| member.server.is_witness)
+        {
+            let response = witness::ask(&own.network, &member).await;
+            let name = member.server.name;
+            let mut upgrading = self.upgrading.lock();
+            match response {
+                Ok(activity) if activity.is_upgrading => {
+                    upgrading.insert(name.clone(), Instant::now());
+                }
+                Ok(_) => {
+                    upgrading.remove(&name);
+                }
+                Err(_) => {}
+            }
+            if upgrading
+                .get(&name)
+                .is_some_and(|seen| seen.elapsed() < WITNESS_RESTART)
             {
-                return Some(member.server.name);
+                return Some(name);
             }
         }
         None

@@ -74,11 +74,9 @@ impl<S: Server> Reconcile for Controller<S> {
             .get_bytes(&ObjectKey::new("", CRD_NAME))
             .is_some()
         {
-            let stored = api
-                .follow::<RebootPlan>(|_| true)
-                .await
-                .get(None, crd::SINGLETON)
-                .unwrap_or_default();
+            api.follow::<RebootPlan>(|_| true).await;
+            // The cache would take a plan that it cannot decode for none, and end the run.
+            let stored: RebootPlan = crd::singleton(&api.client).await?;
             Box::pin(self.reconcile_plan(api, &stored, is_restored)).await?;
         }
         if is_restored && let Err(error) = disk::remove(&self.restore_marker) {

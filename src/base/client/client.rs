@@ -254,6 +254,24 @@ impl Client {
         decode(&self.patch_raw(&target, patch).await?)
     }
 
+    /// Creates or changes an object by a server-side apply. `object` needs neither its kind nor its name.
+    pub async fn apply<K: Resource>(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+        mut object: Value,
+    ) -> Result<(), Error> {
+        object["apiVersion"] = K::API_VERSION.into();
+        object["kind"] = K::KIND.into();
+        object["metadata"]["name"] = name.into();
+        self.patch_raw(
+            &target_of::<K>(namespace, Some(name)),
+            &Patch::Apply(object),
+        )
+        .await
+        .map(drop)
+    }
+
     pub async fn patch_status<K: Resource>(
         &self,
         namespace: Option<&str>,

@@ -25,7 +25,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::SELECTED_NODE;
-use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Reconciler, unless_gone};
+use sampan_client::{Client, DeleteOptions, Error, ListParams, Reconciler, unless_gone};
 use sampan_types::keys::{self, READ_WRITE_MANY};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -90,15 +90,9 @@ pub async fn bootstrap(client: &Client, path: Option<&Path>) -> Result<(), Error
                 .await,
         );
     };
-    let config = Patch::Apply(json!({
-        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG},
-        "data": {CONFIG_KEY: path.to_string_lossy()},
-    }));
+    let config = json!({"data": {CONFIG_KEY: path.to_string_lossy()}});
     let client = client.with_field_manager("sampan");
-    client
-        .patch::<ConfigMap>(namespace, CONFIG, &config)
-        .await
-        .map(drop)
+    client.apply::<ConfigMap>(namespace, CONFIG, config).await
 }
 
 /// A default class that nothing serves would capture the claims meant for our replacement. Volumes stay.

@@ -8,16 +8,15 @@ use k8s_openapi::Resource as _;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use sampan_client::client::target_of;
 use sampan_client::crd::{self, SINGLETON};
 use sampan_client::nodes::{self, is_ready};
-use sampan_client::{Client, Error, ListParams, Patch, Resource, Waiter};
+use sampan_client::{Client, Error, ListParams, Waiter};
 use sampan_cluster::ha::members::MemberView;
 use sampan_installer::signature::Version;
 use sampan_maintenance::rules::{Observed, Work, may_start};
 use sampan_types::reboot::window::Window;
 use sampan_types::reboot::{RebootPlan, Run};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::host;
@@ -272,16 +271,12 @@ async fn define(client: &Client) -> Result<(), Error> {
         "subjects": [{"apiGroup": ClusterRole::GROUP, "kind": "Group", "name": "system:nodes"}],
     });
     crd::define::<RebootPlan>(client).await?;
-    apply::<ClusterRole>(client, READER_ROLE, json!({"rules": [rule]})).await?;
-    apply::<ClusterRoleBinding>(client, READER_ROLE, binding).await
-}
-
-async fn apply<K: Resource>(client: &Client, name: &str, mut object: Value) -> Result<(), Error> {
-    object["apiVersion"] = json!(K::API_VERSION);
-    object["kind"] = json!(K::KIND);
-    object["metadata"] = json!({"name": name});
-    let target = target_of::<K>(None, Some(name));
-    let client = client.with_field_manager("sampan");
-    client.patch_raw(&target, &Patch::Apply(object)).await?;
-    Ok(())
+    client
+        .with_field_manager("sampan")
+        .apply::<ClusterRole>(None, READER_ROLE, json!({"rules": [rule]}))
+        .await?;
+    client
+        .with_field_manager("sampan")
+        .apply::<ClusterRoleBinding>(None, READER_ROLE, binding)
+        .await
 }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 use sampan_api::{GroupVersionResource, Target};
-use sampan_client::{Client, Error, ListParams, Patch};
+use sampan_client::{Client, Error, ListParams};
 use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -100,13 +100,12 @@ impl Inventory {
         if self.entries == self.saved {
             return Ok(());
         }
-        let config = Patch::Apply(json!({
-            "apiVersion": "v1", "kind": "ConfigMap",
-            "metadata": {"name": self.name, "labels": {keys::MANIFESTS: "inventory"}},
+        let config = json!({
+            "metadata": {"labels": {keys::MANIFESTS: "inventory"}},
             "data": {KEY: json!(Vec::from_iter(&self.entries)).to_string()},
-        }));
+        });
         client
-            .patch::<ConfigMap>(Some(SYSTEM_NAMESPACE), &self.name, &config)
+            .apply::<ConfigMap>(Some(SYSTEM_NAMESPACE), &self.name, config)
             .await?;
         self.saved = self.entries.clone();
         Ok(())

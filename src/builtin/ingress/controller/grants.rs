@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding};
 use sampan_client::{Client, DeleteOptions, Error, ObjectKey, Patch, Reconciler, Resource, site};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::unless_gone;
 use crate::watches::by_name;
 use crate::{NODE_USER, secrets};
+
 pub(crate) use plan::plan;
 
 const CONTROLLER_USER: &str = "sampan:server:ingress-controller";
@@ -130,22 +131,12 @@ async fn grant(client: &Client, namespace: &str, rules: &[PolicyRule]) -> Result
         "roleRef": {"apiGroup": RBAC, "kind": "Role", "name": NODE_USER},
         "subjects": ([NODE_USER, CONTROLLER_USER].map(|name| json!({"apiGroup": RBAC, "kind": "User", "name": name}))),
     });
-    apply::<RoleBinding>(client, namespace, binding).await?;
-    apply::<Role>(client, namespace, json!({"rules": rules})).await
-}
-
-async fn apply<K: Resource>(
-    client: &Client,
-    namespace: &str,
-    mut object: Value,
-) -> Result<(), Error> {
-    object["apiVersion"] = K::API_VERSION.into();
-    object["kind"] = K::KIND.into();
-    object["metadata"] = json!({"name": NODE_USER, "namespace": namespace});
     client
-        .patch::<K>(Some(namespace), NODE_USER, &Patch::Apply(object))
+        .apply::<RoleBinding>(Some(namespace), NODE_USER, binding)
+        .await?;
+    client
+        .apply::<Role>(Some(namespace), NODE_USER, json!({"rules": rules}))
         .await
-        .map(drop)
 }
 
 /// Either deletion ends the access, so neither waits for the other's success.

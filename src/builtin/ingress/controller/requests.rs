@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::{Client, DeleteOptions, Error, Patch, Reconciler, nodes};
+use sampan_client::{Client, DeleteOptions, Error, Reconciler, nodes};
 use serde_json::json;
 
 use super::claims::Claims;
@@ -122,11 +122,10 @@ pub(super) async fn update(
     {
         return Ok(());
     }
-    let metadata = json!({"name": NAME, "namespace": NAMESPACE});
-    let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {REQUESTS: text}});
-    let patch = Patch::Apply(object);
-    let written = api.client.patch::<ConfigMap>(Some(NAMESPACE), NAME, &patch);
-    written.await.map(drop)
+    let object = json!({"data": {REQUESTS: text}});
+    api.client
+        .apply::<ConfigMap>(Some(NAMESPACE), NAME, object)
+        .await
 }
 
 /// The certificates stay.

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use k8s_openapi::Resource as _;
-use sampan_client::{Client, DeleteOptions, Error, Patch, crd, optional, unless_gone};
+use sampan_client::{Client, DeleteOptions, Error, crd, optional, unless_gone};
 use sampan_pki::CertificateInfo;
 use sampan_pki::expiry::MAX_LEAF_NOTICE;
 use sampan_types::certificate::{ExpiringCertificate, Notice};
@@ -60,11 +59,7 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<(), Error> {
 pub(super) async fn store(client: &Client, name: &str, notice: &Notice) -> Result<(), Error> {
     tracing::warn!(next = notice.command, "{}", notice.message);
     let client = client.with_field_manager("sampan-certificates");
-    let object = Patch::Apply(
-        json!({"apiVersion": ExpiringCertificate::API_VERSION, "kind": ExpiringCertificate::KIND, "metadata": {"name": name}, "spec": notice}),
-    );
-
-    let write = || client.patch::<ExpiringCertificate>(None, name, &object);
+    let write = || client.apply::<ExpiringCertificate>(None, name, json!({"spec": notice}));
     if optional(write().await)?.is_none() {
         crd::define::<ExpiringCertificate>(&client).await?;
         crd::once_served(crd::ESTABLISH_TIMEOUT, write).await?;

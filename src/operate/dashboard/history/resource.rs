@@ -1,11 +1,9 @@
 //! The history as the custom resource `UptimeHistory`, and the Lease that says until when it is current.
 
 use jiff::Timestamp;
-use k8s_openapi::Resource as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
-use sampan_client::client::target_of;
-use sampan_client::{Client, Error, Patch, crd};
+use sampan_client::{Client, Error, crd};
 use sampan_types::crd::{CustomResource, array, object};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -86,14 +84,9 @@ pub(super) async fn confirmed_until(client: &Client) -> Result<i64, Error> {
 
 /// Records that the stored states still held at this time.
 pub(super) async fn confirm(client: &Client, time: Timestamp) -> Result<(), Error> {
-    let lease = json!({
-        "apiVersion": Lease::API_VERSION, "kind": Lease::KIND, "metadata": {"name": LEASE},
-        "spec": {"holderIdentity": MANAGER, "renewTime": MicroTime(time)},
-    });
-    let target = target_of::<Lease>(Some(LEASE_NAMESPACE), Some(LEASE));
+    let lease = json!({"spec": {"holderIdentity": MANAGER, "renewTime": MicroTime(time)}});
     let manager = client.with_field_manager(MANAGER);
     manager
-        .patch_raw(&target, &Patch::Apply(lease))
+        .apply::<Lease>(Some(LEASE_NAMESPACE), LEASE, lease)
         .await
-        .map(drop)
 }

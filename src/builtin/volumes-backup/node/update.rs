@@ -311,12 +311,15 @@ impl UpdateGuard {
             return Ok(Vec::new());
         };
 
-        let copied = timeout_at(
-            deadline.into(),
-            self.copy(sources.clone(), deadline, control),
-        )
-        .await;
-        let copied = copied.unwrap_or_else(|_| Err(anyhow::anyhow!(TOO_SLOW)));
+        let copied = match &update.failure {
+            Some(reason) => Err(anyhow::anyhow!("{reason}")),
+            None => timeout_at(
+                deadline.into(),
+                self.copy(sources.clone(), deadline, control),
+            )
+            .await
+            .unwrap_or_else(|_| Err(anyhow::anyhow!(TOO_SLOW))),
+        };
         COPIES_CHANGED.notify_one();
 
         let mut failures = Vec::new();

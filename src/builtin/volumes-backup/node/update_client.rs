@@ -86,6 +86,7 @@ impl UpdateGuard {
             )
         };
         match timeout(QUESTION_TIMEOUT, notify(notice.clone())).await {
+            Ok(Ok(true)) if Instant::now() >= deadline => warn(),
             Ok(Ok(true)) => {
                 notice.wait_seconds =
                     u32::try_from(deadline.saturating_duration_since(Instant::now()).as_secs())?
@@ -130,6 +131,9 @@ impl TaskRun<'_> {
             }
         }
         let mut update = Update {
+            failure: start
+                .has_run
+                .then(|| "the new version had already started".to_owned()),
             pod: start.pod,
             ..Update::new(Images::new(), Images::from([(start.key, start.image)]))
         };

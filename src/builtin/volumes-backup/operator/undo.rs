@@ -57,6 +57,7 @@ impl UndoRequest {
         &self,
         claims: &[PersistentVolumeClaim],
         volumes: &[Volume],
+        objects: &[Value],
     ) -> anyhow::Result<BTreeSet<String>> {
         let keys = Vec::from_iter(claims.iter().map(|claim| ObjectKey::of(&claim.metadata)));
         let find = |name: &String| {
@@ -69,7 +70,27 @@ impl UndoRequest {
             let found = keys.iter().find(is_meant).map(|key| key.name.clone());
             found.with_context(|| format!("nothing was changed: --exclude {name:?} names no workload or volume of this undo; see `sampan app list`"))
         };
-        self.excluded.iter().map(find).collect()
+        // A workload that keeps its image keeps its data.
+        let is_left_out = |object: &&Value| match &self.subject {
+            UndoSubject::App(app, named) => {
+                workload::is_top(object)
+                    && !workload::has_ended(object)
+                    && App::of(object) == *app
+                    && !named.contains(&workload_of(object))
+            }
+            _ => false,
+        };
+        let kept = keys.iter().filter(|key| {
+            objects
+                .iter()
+                .filter(is_left_out)
+                .any(|object| workload::writes_to_claim(object, &key.name))
+        });
+        self.excluded
+            .iter()
+            .map(find)
+            .chain(kept.map(|key| Ok(key.name.clone())))
+            .collect()
     }
 
     fn command_with_choice(&self) -> String {
@@ -121,7 +142,7 @@ impl Operator {
 
         let mut volumes =
             Vec::from_iter(self.volumes().await?.into_iter().map(|(volume, _)| volume));
-        let excluded = request.excluded_claims(&claims, &volumes)?;
+        let excluded = request.excluded_claims(&claims, &volumes, &objects)?;
         let stays = |claim: &PersistentVolumeClaim| {
             has_opted_out(claim) || excluded.contains(&key_of(claim).name)
         };

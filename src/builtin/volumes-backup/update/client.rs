@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::ContainerImage;
 use super::history::ContainerStart;
-use super::workload::{self, is_top};
+use super::workload::{self, Images, is_top};
 
 /// What a node tells a server before it starts a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -42,6 +42,10 @@ pub struct ClientStart {
     pub(crate) pod: String,
     /// The old version has run until now, even if the volume's history ends with this image.
     pub(crate) may_be_retry: bool,
+    /// Another container has the new version already, so it is too late for a copy.
+    pub(crate) has_run: bool,
+    /// When the Pod was created. One that is older than the last update does not retry that.
+    pub(crate) created: Timestamp,
     /// The image may start at this time, so a later copy is not from before it.
     pub(crate) not_after: Timestamp,
 }
@@ -88,18 +92,46 @@ pub(crate) fn plan<'a>(
     let peers = Vec::from_iter(
         pods().filter(|peer| workload_of(peer) == name && peer.name() != pod.name()),
     );
-    let mut alike = peers
-        .iter()
-        .filter(|peer| revision_of(peer) == revision_of(pod));
-    let may_be_retry = alike.clone().count() == 0 && (notice.update.is_some() || !peers.is_empty());
+    let alike = || {
+        peers
+            .iter()
+            .copied()
+            .filter(|peer| revision_of(peer) == revision_of(pod))
+    };
+    let may_be_retry = alike().flat_map(started).count() == 0
+        && (notice.update.is_some() || alike().count() < peers.len());
+    let replaced = replaced_images(own, objects);
     let previous = match notice.update {
         Some(_) => notice.previous.clone(),
-        None if alike.any(|peer| peer["status"]["phase"] == "Running") => return None,
+        None if alike().any(|peer| peer["status"]["phase"] == "Running") => return None,
         None => {
-            Some(replaced_image(own, &key, objects).filter(|old| old.name != notice.image.name)?)
+            // An update may bring its migration as a new init container.
+            let old = replaced.get(&key).or_else(|| {
+                replaced
+                    .values()
+                    .find(|old| old.shares_repository(&notice.image))
+            });
+            Some(old.filter(|old| old.name != notice.image.name)?.clone())
         }
     };
+
+    let named = workload::images([pod]);
+    let is_new_version = |status: &Value| {
+        let key = format!("{name}/{}", status.text("name"));
+        let is_this_image = [&notice.image.id, &notice.image.digest]
+            .iter()
+            .any(|id| !id.is_empty() && status.text("imageID").ends_with(*id));
+        is_this_image
+            || replaced
+                .get(&key)
+                .is_some_and(|old| Some(old) != named.get(&key))
+    };
     let start = ClientStart {
+        has_run: alike().chain([pod]).flat_map(started).any(is_new_version),
+        created: pod
+            .text("metadata.creationTimestamp")
+            .parse()
+            .unwrap_or_default(),
         key,
         image: notice.image.clone(),
         previous,
@@ -118,13 +150,17 @@ fn revision_of(pod: &Value) -> [&str; 2] {
     .map(|label| pod.text(label))
 }
 
-/// A container's image in the revision that a rollout is replacing. A Pod that starts after the rollout's end is no update.
-fn replaced_image(own: &Value, key: &str, objects: &[Value]) -> Option<ContainerImage> {
-    let is_rolling = match own.text("kind") {
-        "Deployment" => own.condition("Progressing")?["reason"] != "NewReplicaSetAvailable",
-        "StatefulSet" => own["status"]["currentRevision"] != own["status"]["updateRevision"],
-        _ => false,
-    };
+/// The statuses of a Pod's containers that have run.
+fn started(pod: &Value) -> impl Iterator<Item = &Value> {
+    let all = pod
+        .list("status.initContainerStatuses")
+        .iter()
+        .chain(pod.list("status.containerStatuses"));
+    all.filter(|status| !status.text("containerID").is_empty())
+}
+
+/// A workload's revisions, the oldest first.
+fn revisions<'a>(name: &str, objects: &'a [Value]) -> Vec<&'a Value> {
     let number = |revision: &Value| {
         revision["revision"].as_i64().or_else(|| {
             revision
@@ -133,13 +169,39 @@ fn replaced_image(own: &Value, key: &str, objects: &[Value]) -> Option<Container
                 .ok()
         })
     };
-    let mut revisions = Vec::from_iter(objects.iter().filter(|object| {
-        object["kind"] == "ReplicaSet" && workload_of(object) == workload_of(own)
-    }));
+    let mut revisions = Vec::from_iter(
+        objects
+            .iter()
+            .filter(|object| object["kind"] == "ReplicaSet" && workload_of(object) == name),
+    );
     revisions.sort_by_key(|revision| number(revision));
-    workload::images(revisions.into_iter().nth_back(1))
-        .remove(key)
-        .filter(|_| is_rolling)
+    revisions
+}
+
+/// When a workload last got a revision that names other images.
+pub(crate) fn last_image_change(name: &str, objects: &[Value]) -> Option<Timestamp> {
+    let all = revisions(name, objects);
+    let change = all
+        .windows(2)
+        .rfind(|pair| workload::images([pair[0]]) != workload::images([pair[1]]))?;
+    change[1].text("metadata.creationTimestamp").parse().ok()
+}
+
+/// The images of the revision that a rollout is replacing. A Pod that starts after the rollout's end is no update.
+fn replaced_images(own: &Value, objects: &[Value]) -> Images {
+    let is_rolling = match own.text("kind") {
+        "Deployment" => own
+            .condition("Progressing")
+            .is_some_and(|condition| condition["reason"] != "NewReplicaSetAvailable"),
+        "StatefulSet" => own["status"]["currentRevision"] != own["status"]["updateRevision"],
+        _ => false,
+    };
+    workload::images(
+        revisions(&workload_of(own), objects)
+            .into_iter()
+            .nth_back(1)
+            .filter(|_| is_rolling),
+    )
 }
 
 #[cfg(test)]

@@ -226,7 +226,12 @@ impl ImageHistory {
     /// Like [`Self::admit`], for a new image in a workload that reaches this volume's data only over the network.
     pub(crate) fn admit_client(&mut self, client: &ClientStart, now: Timestamp) -> bool {
         let start = client.container_start();
-        if client.may_be_retry {
+        if client.may_be_retry
+            && self
+                .updates
+                .last()
+                .is_some_and(|last| last.time < client.created)
+        {
             self.record_unseen_rollback(&start);
         }
         if runs(&self.images, &start.key, &start.image) {

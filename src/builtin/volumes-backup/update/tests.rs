@@ -492,5 +492,40 @@ fn an_update_of_a_client_copies_its_database_once_and_is_undone_with_it() {
     start.pod = "second replica".into();
     assert!(database.admit_client(&start, Timestamp::now()));
     start.may_be_retry = true;
+    assert!(database.admit_client(&start, Timestamp::now()));
+    start.created = Timestamp::MAX;
     assert!(!database.admit_client(&start, Timestamp::now()));
+}
+
+#[test]
+fn a_new_init_container_is_an_update_and_a_copy_after_it_is_too_late() {
+    let labels = json!({"app.kubernetes.io/instance": "wiki"});
+    let owned = json!({"name": "web-0", "ownerReferences": [{"controller": true, "kind": "StatefulSet", "name": "web"}]});
+    let old = json!({"containers": [{"name": "app", "image": "web:1"}]});
+    let new = json!({"nodeName": "pi", "initContainers": [{"name": "migrate", "image": "web:2"}], "containers": [{"name": "app", "image": "web:2"}]});
+    let database = json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "db"}}], "containers": [{"volumeMounts": [{"name": "v"}]}]});
+    let mut objects = [
+        json!({"kind": "Pod", "metadata": owned, "spec": new}),
+        json!({"kind": "ReplicaSet", "revision": 1, "metadata": owned, "spec": {"template": {"spec": old}}}),
+        json!({"kind": "ReplicaSet", "revision": 2, "metadata": owned, "spec": {"template": {"spec": new}}}),
+        json!({"kind": "StatefulSet", "metadata": {"name": "web", "labels": labels}, "status": {"updateRevision": "2"}}),
+        json!({"kind": "StatefulSet", "metadata": {"name": "db", "labels": labels}, "spec": {"template": {"spec": database}}}),
+    ];
+    let has_run = |container: &str, node: &str, objects: &[serde_json::Value]| {
+        let notice = client::StartNotice {
+            pod: "web-0".into(),
+            container: container.into(),
+            image: ContainerImage {
+                name: "web:2".into(),
+                ..image(2)
+            },
+            ..Default::default()
+        };
+        client::plan(&notice, node, objects, &["db"]).map(|(start, _)| start.has_run)
+    };
+    assert_eq!(has_run("migrate", "pi", &objects), Some(false));
+    assert_eq!(has_run("migrate", "another node", &objects), None);
+
+    objects[0]["status"] = json!({"initContainerStatuses": [{"name": "migrate", "containerID": "1", "imageID": "web@sha256:2"}]});
+    assert_eq!(has_run("app", "pi", &objects), Some(true));
 }

@@ -74,7 +74,7 @@ pub enum UndoError {
         versions: String,
     },
     #[error(
-        "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, annotate it with {BACKUP_BEFORE_UPDATES}=false"
+        "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, add `--exclude {claim}`, or annotate it with {BACKUP_BEFORE_UPDATES}=false"
     )]
     NoSnapshot { claim: String, reason: String },
     #[error(

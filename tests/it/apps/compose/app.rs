@@ -57,7 +57,7 @@ fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
 
     upgrade(host, "new");
     assert_eq!(append(host, "x"), ["new 123x", "old 123x"]);
-    host.run("", "sampan app undo wiki --exclude data-db-0 --yes");
+    host.run("", "sampan app undo wiki --exclude statefulset/db --yes");
     assert_eq!(append(host, "4"), ["old 1234", "old 123x4"]);
 
     a_project_is_restored_without_a_trace_or_its_shared_directory(host);

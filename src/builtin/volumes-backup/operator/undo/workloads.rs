@@ -7,11 +7,12 @@ use sampan_api::Target;
 use sampan_api::json::Json as _;
 use sampan_api::registry::KindLocation;
 use sampan_client::{DeleteOptions, ListParams, Patch, Propagation};
-use sampan_types::app::workload_of;
+use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::backup::PROTECTED;
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, UndoRequest};
+use crate::update::client;
 use crate::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
 use crate::update::workload::{self, is_top};
 
@@ -49,8 +50,20 @@ pub(super) fn prepare(
                 .chain(&plan.shared)
                 .any(|claim| workload::uses_claim(object, claim))
         {
+            let had_images = !plan.images.is_empty();
             plan.images
                 .retain(|key, _| workload::of_key(key) != workload_of(object));
+            let app = App::of(object);
+            anyhow::ensure!(
+                !had_images
+                    || !plan.images.is_empty()
+                    || app.kind != AppKind::Instance
+                    || !matches!(subject, UndoSubject::Claim(_)),
+                "nothing was changed: that snapshot is from before an update of {}, which would keep its new image; use `sampan app undo {} -n {}`",
+                workload_of(object),
+                app.name.escape_debug(),
+                app.namespace
+            );
         }
     }
 
@@ -191,6 +204,21 @@ impl Operator {
             .values()
             .next()
             .map_or("", |update| update.id.as_str());
+        if let (UndoSubject::App(_, own), UpdateChoice::Last, Some(time)) = (
+            &request.subject,
+            &request.choice,
+            plan.updates.values().map(|update| update.time).max(),
+        ) {
+            for name in own
+                .iter()
+                .filter(|name| plan.images.keys().all(|key| workload::of_key(key) != *name))
+            {
+                anyhow::ensure!(
+                    client::last_image_change(name, &objects) <= Some(time),
+                    "nothing was changed: the last update of {name} has no snapshot; --before {id:.8} returns to {time:.0}, before an earlier update"
+                );
+            }
+        }
         for (key, revert) in &plan.images {
             let image = revert.reference();
             anyhow::ensure!(

@@ -164,7 +164,7 @@ impl Operator {
         Ok(lines)
     }
 
-    /// Drops the directories that hold another app's data, unless they are `included`.
+    /// Drops the directories that hold another app's data or that this one only reads, unless they are `included`.
     async fn leave_shared(
         &self,
         app: &AppContents,
@@ -181,9 +181,19 @@ impl Operator {
         }
         for (volume, users) in self.users_of(&volumes).await? {
             let others = other_writers(&app.app, &volume.claim, &users);
-            if !others.is_empty() && !included.iter().any(|name| is_named(&volume, name)) {
+            let only_reads = !users.iter().any(|user| {
+                user.mount.is_writable && user.mount.claim.as_ref() == Some(&volume.claim)
+            });
+            let reason = if others.is_empty() {
+                "the app only reads it".to_owned()
+            } else {
+                format!("{} can write to it too", others.join(" and "))
+            };
+            if (only_reads || !others.is_empty())
+                && !included.iter().any(|name| is_named(&volume, name))
+            {
                 let claim = &volume.claim.name;
-                self.console.note(&format!("{} stays as it is, because {} can write to it too. To restore it as well, add `--include {claim}`.", app.claims[claim], others.join(" and ")));
+                self.console.note(&format!("{} stays as it is, because {reason}. To restore it as well, add `--include {claim}`.", app.claims[claim]));
                 targets.retain(|(key, _)| *key != volume.claim);
             }
         }

@@ -67,6 +67,18 @@ impl Operator {
                 self.confirm_over_orphan(claim, source).await?;
             }
         }
+        if self.app.get().is_some() && !plan.create.is_empty() {
+            let lines = String::from_iter(
+                plan.create
+                    .iter()
+                    .map(|(_, source, _)| format!("\n  {}", self.describe(source))),
+            );
+            self.ask(format!(
+                "This creates the missing volumes again, from:{lines}\nContinue?"
+            ))
+            .await?;
+        }
+
         let mut placed = Vec::new();
         for (claim, source, node) in plan.create {
             match self

@@ -331,7 +331,9 @@ impl Session {
         let mut jobs = self.workloads().await?;
         jobs.retain(|workload| workload["kind"] == "Job" && has_one_pod(workload));
         let restored = self.operator.restore_app(&self.app().await?, request).await;
-        let summary = restored.map_err(|error| CommandError::Undo(error.into()))?;
+        let summary = restored.map_err(|error| {
+let advice = if jobs.is_empty() { "" } else { "\nIf that has stopped a service without a restart policy, run `sampan compose start`." };
+CommandError::Undo(format!("{error:#}{advice}").into()) })?;
         if !jobs.is_empty() {
             let options = StartOptions {
                 services: jobs.iter().map(|job| job.name().to_owned()).collect(),

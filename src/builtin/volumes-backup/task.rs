@@ -322,6 +322,9 @@ pub(super) fn tasks(node: &Node) -> Vec<(String, Task)> {
             !matches!(task.action, Action::Retire { .. }),
             task.is_background,
             task.created,
+            // A comparison must not wait for an upload.
+            !matches!(task.action, Action::Compare { .. }),
+            task.action.volumes().to_vec(),
         )
     });
     tasks

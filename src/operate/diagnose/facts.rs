@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -273,4 +274,9 @@ pub struct Facts {
     /// Inside a server, where no probe is sent and only objects are read.
     pub is_passive: bool,
     pub responses: BTreeMap<Query, Fact>,
+    pub(crate) ingress_hosts: HostIndex,
+    pub(crate) ingress_route_hosts: HostIndex,
 }
+
+/// For each host, the positions of its objects in their list. It is built once, because a response never changes.
+pub(crate) type HostIndex = OnceLock<BTreeMap<String, Vec<usize>>>;

@@ -216,6 +216,7 @@ impl Source {
                 local: self.local.clone(),
                 is_passive: matches!(self.backend, Backend::InProcess(_)),
                 responses,
+                ..Facts::default()
             };
             gather(facts, self.timeout / DETAIL_DIVISOR, &fetch, &evaluate)
         };
@@ -320,6 +321,7 @@ pub(crate) async fn gather<T, F: Future<Output = Fact>>(
     let mut in_flight = FuturesUnordered::new();
     let mut started = BTreeMap::<Query, Instant>::new();
     loop {
+        let began = Instant::now();
         let (is_broken, result, pending) = {
             let pending = Pending::default();
             let (is_broken, result) = evaluate(&facts, &pending);
@@ -328,12 +330,19 @@ pub(crate) async fn gather<T, F: Future<Output = Fact>>(
         if pending.is_empty() {
             return result;
         }
-        for query in pending.keys() {
-            if !started.contains_key(query) && in_flight.len() < MAX_IN_FLIGHT {
-                started.insert(query.clone(), Instant::now());
-                let (query, response) = (query.clone(), fetch(query.clone()));
-                in_flight.push(async move { (query, response.await) });
-            }
+        // An evaluation reads every object, so a large cluster must not get more of them than a small one.
+        let batch = BATCH.max(2 * began.elapsed());
+        let start = |query: &Query, started: &mut BTreeMap<Query, Instant>| {
+            started.insert(query.clone(), Instant::now());
+            let response = fetch(query.clone());
+            let query = query.clone();
+            async move { (query, response.await) }
+        };
+        let mut queued =
+            Vec::from_iter(pending.keys().filter(|query| !started.contains_key(*query)))
+                .into_iter();
+        for query in queued.by_ref().take(MAX_IN_FLIGHT - in_flight.len()) {
+            in_flight.push(start(query, &mut started));
         }
         // While a request to the API server itself is open, the verdict may still change.
         let is_settled = is_broken && pending.keys().all(Query::is_relayed);
@@ -346,9 +355,13 @@ pub(crate) async fn gather<T, F: Future<Output = Fact>>(
             Some(&(deadline, _)) => timeout_at(deadline, in_flight.next()).await.ok().flatten(),
             None => in_flight.next().await,
         };
-        let batch_end = Instant::now() + BATCH;
+        let mut batch_end = Instant::now() + batch;
         while let Some((query, fact)) = arrived {
             facts.responses.entry(query).or_insert(fact);
+            if let Some(next) = queued.next() {
+                in_flight.push(start(next, &mut started));
+                batch_end = Instant::now() + batch;
+            }
             arrived = timeout_at(batch_end, in_flight.next()).await.ok().flatten();
         }
         for (deadline, query) in expendable {

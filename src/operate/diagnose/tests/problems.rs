@@ -704,3 +704,18 @@ async fn servers_whose_state_is_unknown_are_not_called_healthy() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn many_queries_take_no_more_evaluations_than_one() {
+    let evaluations = std::cell::Cell::new(0);
+    let evaluate = |facts: &Facts, pending: &Pending| {
+        evaluations.set(evaluations.get() + 1);
+        let reader = crate::reader::Reader::new(facts, pending, "");
+        let found =
+            (0..1000).filter_map(|name| reader.find(Kind::Service, "shop", &name.to_string()));
+        (false, found.count())
+    };
+    let fetch = |_| async { Ok(Value::Null) };
+    let found = gather::gather(Facts::default(), DETAIL_TIMEOUT, fetch, evaluate).await;
+    assert_eq!((found, evaluations.get()), (1000, 2));
+}

@@ -1,6 +1,7 @@
 //! Runs the built-in ingress's own compiler on the facts.
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
@@ -107,20 +108,45 @@ impl<'a, 'b> FactObjects<'a, 'b> {
         })
     }
 
+    /// The positions in the list of a kind that have one of the object's hosts.
+    fn sharing_a_host(&self, kind: Kind, listed: &[Value]) -> BTreeSet<usize> {
+        // The list may not have arrived yet.
+        if listed.is_empty() {
+            return BTreeSet::new();
+        }
+        let index = match kind {
+            Kind::Ingress => &self.reader.facts.ingress_hosts,
+            _ => &self.reader.facts.ingress_route_hosts,
+        };
+        let index = index.get_or_init(|| {
+            let mut index = BTreeMap::<String, Vec<usize>>::new();
+            for (position, other) in listed.iter().enumerate() {
+                for host in routes::hosts(kind, other) {
+                    index.entry(host).or_default().push(position);
+                }
+            }
+            index
+        });
+        let own = routes::hosts(self.kind, self.object);
+        own.iter()
+            .filter_map(|host| index.get(host))
+            .flatten()
+            .copied()
+            .collect()
+    }
+
     /// The object itself, and those that can take a route from it.
     fn rivals<T: DeserializeOwned>(&self, kind: Kind, listed: &[Value]) -> Vec<Arc<T>> {
-        let own = routes::hosts(self.kind, self.object);
         let is_same = |other: &Value| {
             kind == self.kind
                 && (other.namespace(), other.name())
                     == (self.object.namespace(), self.object.name())
         };
-        let others = listed.iter().filter(|other| {
-            !is_same(other)
-                && routes::hosts(kind, other)
-                    .iter()
-                    .any(|host| own.contains(host))
-        });
+        let others = self
+            .sharing_a_host(kind, listed)
+            .into_iter()
+            .map(|position| &listed[position])
+            .filter(|other| !is_same(other));
         let mut all = Vec::from_iter(others.chain((kind == self.kind).then_some(self.object)));
         all.sort_by_key(|one| (one.namespace(), one.name()));
         all.into_iter().filter_map(decode).collect()

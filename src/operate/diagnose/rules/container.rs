@@ -121,12 +121,24 @@ impl<'a> Container<'a> {
         }
     }
 
+    /// Whether it was cut off or stopped from outside, and waits for a new sandbox.
+    fn has_ended_with_machine(&self) -> bool {
+        let exit = self.status.at("state.terminated");
+        let was_stopped = !self.runs_once()
+            && exit["reason"] != "OOMKilled"
+            && (exit["exitCode"] == 0 || KILLED.contains(&exit.int("exitCode")));
+        super::pod::lacks_sandbox(self.pod) && exit.is_object() && (is_reboot(exit) || was_stopped)
+    }
+
     /// Its last exit, if that is a problem now. A crash loop also passes through moments of running.
     fn bad_exit(&self, now: i64) -> Option<&'a Value> {
         let (state, last) = (
             &self.status["state"],
             self.status.at("lastState.terminated"),
         );
+        if self.has_ended_with_machine() {
+            return None;
+        }
         if state.has("terminated") {
             let is_sidecar_stop =
                 self.is_init && super::pod::is_finished(self.pod) && !self.runs_once();
@@ -705,6 +717,7 @@ pub(super) fn recurring_exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
 
 pub(super) fn starting(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let is_awaited = |one: &Container<'_>| match one.is_init && one.runs_once() {
+        _ if one.has_ended_with_machine() => true,
         true => !one.status.has("state.terminated"),
         false => !one.status.has("state.running") && !one.status.has("state.terminated"),
     };

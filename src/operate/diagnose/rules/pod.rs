@@ -242,7 +242,15 @@ fn awaits_sandbox(pod: &Value) -> bool {
     };
     !is_finished(pod)
         && pod.holds("PodReadyToStartContainers").is_none()
-        && container::statuses(pod).all(is_untouched)
+        && (lacks_sandbox(pod) || container::statuses(pod).all(is_untouched))
+}
+
+/// Unlike the states of its containers, this also shows that a Pod has ended with its machine.
+pub(super) fn lacks_sandbox(pod: &Value) -> bool {
+    !is_finished(pod)
+        && pod
+            .condition("PodReadyToStartContainers")
+            .is_some_and(|condition| condition["status"] == "False")
 }
 
 /// Read from the objects, as the kubelet's events may be old or expired.
@@ -392,10 +400,7 @@ fn certificate_requests(pod: &Value) -> String {
 
 fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
     // Also for a Pod that has run before, as when the runtime was rolled back.
-    let lacks_sandbox = pod
-        .condition("PodReadyToStartContainers")
-        .is_some_and(|one| one["status"] == "False");
-    let event = lacks_sandbox.then(|| reader.event(pod, &["FailedCreatePodSandBox"]));
+    let event = lacks_sandbox(pod).then(|| reader.event(pod, &["FailedCreatePodSandBox"]));
     let of_sandbox = event.flatten().map(|event| event.text("message"));
     let mut messages = container::statuses(pod)
         .map(|status| status.text("state.waiting.message"))

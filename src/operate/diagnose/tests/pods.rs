@@ -159,3 +159,24 @@ async fn an_unreachable_registry_suggests_an_import() {
         .expect("pod/web", Layer::Image, "`sampan image import`")
         .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_container_that_ended_with_its_machine_is_no_cause() {
+    for (code, reason) in [(255, "Unknown"), (143, "Error"), (0, "Completed")] {
+        let conditions = json!([{"type": "PodReadyToStartContainers", "status": "False"}]);
+        let world = World::healthy()
+            .container(json!({"state": {"terminated": {"exitCode": code, "reason": reason}}}))
+            .with(
+                Kind::Pod,
+                "web",
+                json!({"status": {"conditions": conditions}}),
+            );
+        world.expect("pod/web", Layer::Node, "on node pi").await;
+
+        let event = json!({"type": "Warning", "reason": "FailedMount", "message": "/mnt/usb is not mounted", "involvedObject": {"uid": "Pod-web"}});
+        world
+            .with(Kind::Event, "mount", event)
+            .expect("pod/web", Layer::Storage, "cannot be mounted")
+            .await;
+    }
+}

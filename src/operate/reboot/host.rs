@@ -39,12 +39,22 @@ pub fn pending_reboot() -> Result<Option<String>, disk::Error> {
 
 /// Whether a release is a later one of the running kernel's flavour.
 pub(super) fn is_newer_kernel(release: &str, running: &str) -> bool {
-    let flavour = |text: &str| text.replace(char::is_numeric, "");
-    let numbers = |text: &str| {
-        let parts = text.split(|character: char| !character.is_numeric());
-        Vec::from_iter(parts.filter_map(|part| part.parse::<u64>().ok()))
-    };
-    flavour(release) == flavour(running) && numbers(release) > numbers(running)
+    let (version, flavour) = parse_kernel(release);
+    let (running_version, running_flavour) = parse_kernel(running);
+    flavour == running_flavour && version > running_version
+}
+
+/// The numbers of a release's version, and the words of its flavour, which may have digits too, as `rpi-2712` has.
+fn parse_kernel(release: &str) -> (Vec<u64>, Vec<&str>) {
+    // These name a distribution's release or archive, and may be followed by the number of a rebuild.
+    const TAGS: [&str; 7] = ["", "deb", "bpo", "fc", "el", "arch", "zen"];
+    let is_of_version = |word: &&str| TAGS.contains(&word.trim_end_matches(char::is_numeric));
+    let words = release.split(['.', '-', '+', '_']);
+    let version = words
+        .clone()
+        .take_while(is_of_version)
+        .filter_map(|word| word.trim_start_matches(char::is_alphabetic).parse().ok());
+    (version.collect(), words.skip_while(is_of_version).collect())
 }
 
 pub(super) fn is_clock_synchronised() -> bool {

@@ -187,9 +187,59 @@ fn the_window_opens_once_a_week_until_a_failure() {
 
 #[test]
 fn only_a_later_kernel_of_the_same_flavour_counts() {
-    let is_newer = |release| host::is_newer_kernel(release, "6.6.51+rpt-rpi-v8");
-    assert!(is_newer("6.12.25+rpt-rpi-v8"));
-    assert!(!is_newer("6.6.51+rpt-rpi-2712") && !is_newer("6.6.31+rpt-rpi-v8"));
+    for (running, later, other_flavour) in [
+        (
+            "6.12.107+deb13-amd64",
+            "6.12.115+deb13.1-amd64",
+            "6.12.115+deb13-cloud-amd64",
+        ),
+        (
+            "6.12.74+deb13-amd64",
+            "6.12.74+deb13+1-amd64",
+            "6.12.107+deb13-rt-amd64",
+        ),
+        (
+            "6.1.0-37-arm64",
+            "6.12.43+deb13-arm64",
+            "6.12.43+deb13-arm64-16k",
+        ),
+        (
+            "6.8.0-90-generic",
+            "6.8.0-100-generic",
+            "6.8.0-100-generic-64k",
+        ),
+        (
+            "6.6.51+rpt-rpi-v8",
+            "6.12.25+rpt-rpi-v8",
+            "6.6.51+rpt-rpi-2712",
+        ),
+        ("6.1.19-v7+", "6.1.21-v7+", "6.1.21-v8+"),
+        (
+            "6.6.63-current-rockchip64",
+            "6.12.32-current-rockchip64",
+            "6.15.4-edge-rockchip64",
+        ),
+        (
+            "6.11.4-301.fc41.x86_64",
+            "6.14.0-63.fc42.x86_64",
+            "6.14.0-63.fc42.x86_64+debug",
+        ),
+        (
+            "5.14.0-503.el9.x86_64",
+            "5.14.0-503.14.1.el9_5.x86_64",
+            "5.14.0-570.el9.x86_64+rt",
+        ),
+        ("6.8.12-9-pve", "6.8.12-11-pve", "6.12.43+deb13-amd64"),
+    ] {
+        assert!(host::is_newer_kernel(later, running), "{later}");
+        for release in [running, later] {
+            assert!(!host::is_newer_kernel(running, release), "{release}");
+        }
+        assert!(
+            !host::is_newer_kernel(other_flavour, running),
+            "{other_flavour}"
+        );
+    }
 }
 
 #[test]

@@ -63,7 +63,36 @@ const RULES: &[Rule] = &[
         },
         remedy: "set their gatewayClassName to sampan, and their listeners to the ports that clients use",
     },
+    Rule {
+        what: "the upgrades of k3s by the Plans",
+        is_about_traefik: false,
+        applies: |one| {
+            one.is("upgrade.cattle.io", "Plan")
+                && text(&one.tree(), &["spec", "upgrade", "image"]).contains("k3s-upgrade")
+        },
+        remedy: "their next Job would fail and leave its node cordoned; delete them with `kubectl delete plan`, and use `sampan upgrade` (docs/upgrading.md)",
+    },
+    Rule {
+        what: "the API at 127.0.0.1:6444 for",
+        is_about_traefik: false,
+        applies: uses_local_api_port,
+        remedy: "only k3s listens there; before the migration, give them a server's address and API port (for Cilium, k8sServiceHost and k8sServicePort)",
+    },
 ];
+
+/// Whether a workload names the port on which each node of k3s has the API. It stands for its ReplicaSets and Pods.
+fn uses_local_api_port(object: &Object) -> bool {
+    if ["Pod", "ReplicaSet"].contains(&object.kind()) && object.owners().next().is_some() {
+        return false;
+    }
+    let spec = object.pod_spec().unwrap_or_default().to_string();
+    ["127.0.0.1", "localhost", "::1"]
+        .iter()
+        .any(|host| spec.contains(host))
+        && spec
+            .split(|letter: char| !letter.is_alphanumeric())
+            .any(|word| word == "6444")
+}
 
 pub(super) fn advise(
     objects: &[Object],

@@ -304,6 +304,21 @@ fn what_stops_working_is_named() {
         object("APIService", "v1beta1.metrics.k8s.io", json!({})),
         object("ConfigMap", "kube-system/coredns-custom", json!({})),
         object(
+            "upgrade.cattle.io/Plan",
+            "default/stable",
+            json!({"spec": {"upgrade": {"image": "rancher/k3s-upgrade"}}}),
+        ),
+        object(
+            "upgrade.cattle.io/Plan",
+            "default/apt",
+            json!({"spec": {"upgrade": {"image": "debian"}}}),
+        ),
+        object(
+            "Pod",
+            "default/cilium",
+            json!({"spec": {"containers": [{"env": [{"value": "127.0.0.1"}, {"value": "6444"}]}]}}),
+        ),
+        object(
             "Secret",
             "default/shop",
             annotated(json!({"cert-manager.io/certificate-name": "shop"})),
@@ -319,6 +334,8 @@ fn what_stops_working_is_named() {
     let (_, report) = run(objects, &[], &["traefik".to_owned()]);
     for part in [
         "coredns-custom: ",
+        "Plans default/stable: ",
+        "6444 for default/cilium: ",
         "Secrets default/shop: keep cert-manager, or have Sampan renew them with `sudo sampan certificate adopt`",
         "APIService v1beta1.metrics.k8s.io: ",
         "objects default/old: ",

@@ -41,6 +41,7 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
     let client = client(settings)?;
     let first = Restic::on_server(&client, settings, Control::default()).await?;
     if let Some(address) = matches.get_one::<String>(REPOSITORY) {
+        super::repository::warn_of_old_restic();
         let repository = without_password(address, matches)?;
         let second = Restic::new(repository.clone(), settings, Control::default());
         offsite::activate(&client, first, repository, matches.get_flag(APPEND_ONLY)).await?;

@@ -346,6 +346,7 @@ fn announce(restic: &Restic, settings: &Settings) {
         ),
         None => {}
     }
+    warn_of_old_restic();
     if restic.shared_disk(&settings.data_dir).is_some() {
         print::warn(
             "sampan: warning: the repository is on the same disk as the data directory, and is lost with it",
@@ -430,4 +431,10 @@ pub(super) async fn list(settings: &Settings) -> anyhow::Result<()> {
         ));
     }
     Ok(())
+}
+
+pub(super) fn warn_of_old_restic() {
+    if let Some(warning) = sampan_volumes_backup::repository::version::warning() {
+        print::warn(format_args!("sampan: warning: {warning}"));
+    }
 }

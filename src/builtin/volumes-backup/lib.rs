@@ -10,6 +10,7 @@ mod capture;
 pub mod controller;
 pub mod coverage;
 mod fetch;
+mod file_system;
 mod foreign;
 pub mod freezer;
 pub mod metrics;

@@ -2,7 +2,6 @@
 //!
 //! Backups keep clear of the kubelet's eviction threshold. A volume that had grown beyond it must still come back.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sampan_config::Settings;
@@ -10,6 +9,7 @@ use sampan_util::disk;
 
 use super::Directory;
 use crate::WORK_DIRECTORY;
+use crate::file_system::FileSystemId;
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 
@@ -45,7 +45,7 @@ impl Situation {
         restic: &Restic,
         snapshot: &Snapshot,
     ) -> Self {
-        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        let device = FileSystemId::of;
         let settings = Settings {
             data_dir: restic.data_dir.clone(),
             ..Settings::default()

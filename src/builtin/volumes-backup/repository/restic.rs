@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -24,6 +23,7 @@ use super::listing::ListingGap;
 use super::lock::{self, ClusterNodes, LockHolder, LockWatcher};
 use super::slow_link::{self, PackFailures};
 use super::{Repository, lineage};
+use crate::file_system::FileSystemId;
 
 const INHERITED: [&str; 12] = [
     "PATH",
@@ -516,7 +516,7 @@ impl Restic {
 
     /// The repository's directory, if it is on the disk of the data directory or of `volume`.
     pub fn shared_disk(&self, volume: &Path) -> Option<&Path> {
-        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        let device = FileSystemId::of;
         let is_shared = |path: &&Path| {
             device(path).is_some()
                 && [device(&self.data_dir), device(volume)].contains(&device(path))

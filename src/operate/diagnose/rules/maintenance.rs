@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use sampan_types::app::App;
 use sampan_types::backup::is_hold_renewed;
 use sampan_types::keys;
+use serde_json::Value;
 
 use super::backup::volume_of;
 use super::claim::claim_names;
@@ -13,6 +14,7 @@ use super::grouping::Grouping;
 use crate::json::Json as _;
 use crate::kind::{Kind, Subject};
 use crate::problems::{Problem, Severity};
+use crate::reader::Reader;
 use crate::report::{Layer, one_line};
 
 /// A volume whose command has renewed its hold.
@@ -71,4 +73,26 @@ impl Maintenance<'_> {
         "sampan status".clone_into(&mut problem.next);
         true
     }
+}
+
+/// Whether a `FailedMount` event is about a hold that has ended, which the kubelet has yet to notice.
+pub(super) fn is_released(reader: &Reader<'_>, pod: &Value, event: &Value) -> bool {
+    if !event.text("message").contains("the volume is held: ") {
+        return false;
+    }
+    let is_free = |object: &Value| {
+        let annotations = object["metadata"]["annotations"].as_object();
+        let mut names = annotations.into_iter().flat_map(|all| all.keys());
+        !names.any(|key| {
+            key == keys::HOLD || key == keys::RECOVER || key.starts_with(keys::PATH_HOLD_PREFIX)
+        })
+    };
+    let volumes = claim_names(pod).map(|(name, _)| {
+        let claim = reader.find(Kind::PersistentVolumeClaim, pod.namespace(), &name)?;
+        volume_of(reader, claim).ok()?
+    });
+    let node = reader.find(Kind::Node, "", pod.text("spec.nodeName"));
+    volumes
+        .chain([node])
+        .all(|object| object.is_some_and(is_free))
 }

@@ -351,6 +351,12 @@ fn missing_directory(message: &str) -> Option<&str> {
 }
 
 fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
+    if reader.facts.now - event_time(event) <= MOUNT_RETRY_SECONDS
+        && super::maintenance::is_released(reader, pod, event)
+    {
+        let cause = format!("Pod {} starts again after maintenance", pod.name());
+        return Finding::new(Layer::Storage, cause, describe(pod)).grace(i64::MAX);
+    }
     let message = event.text("message");
     let error = MOUNT_FAILED.find(message).map_or("", |[_, error]| error);
     if let Some([signer, reason]) = CERTIFICATE_PENDING.find(error.trim_matches(['[', ']'])) {

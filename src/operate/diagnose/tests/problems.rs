@@ -719,3 +719,17 @@ async fn many_queries_take_no_more_evaluations_than_one() {
     let found = gather::gather(Facts::default(), DETAIL_TIMEOUT, fetch, evaluate).await;
     assert_eq!((found, evaluations.get()), (1000, 2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_event_of_a_hold_is_no_problem_once_that_has_ended() {
+    let world = World::healthy().app("db", pending(700)).event(
+        "Pod-db-1-a",
+        5,
+        "FailedMount",
+        "the volume is held: a restore",
+    );
+    assert_eq!(world.expect_list(&[]).await.in_progress.len(), 1);
+
+    let held = json!({"metadata": {"annotations": {"path-hold.sampan.io/db": "{}"}}});
+    assert_eq!(world.pi(held).overview(true).await.list.problems.len(), 1);
+}

@@ -150,7 +150,7 @@ fn way_back(data: &ReplacedData, inventory: &Inventory) -> String {
         return listed.command();
     }
     let advice = match data.kind {
-        Kind::Volume => "stop its app, and copy the files back",
+        Kind::Volume => "stop its app, and `mv` the entries back into the volume's directory",
         Kind::Replica => "mount its image read-only, and copy the files",
         Kind::Server | Kind::Store | Kind::Keys => {
             "only by hand; prefer `sampan restore` with a backup of that time"

@@ -33,7 +33,7 @@ pub(super) fn list(copies: &[LocalCopy], trash: Option<Trash>) {
         ..
     } in copies
     {
-        let (namespace, claim) = snapshot.host.split_once('/').unwrap_or_default();
+        let (namespace, _) = snapshot.host.split_once('/').unwrap_or_default();
         let status = if *upload == Upload::Done {
             "uploaded"
         } else {
@@ -48,7 +48,7 @@ pub(super) fn list(copies: &[LocalCopy], trash: Option<Trash>) {
                 crate::backup::size(snapshot.allocated_bytes)
             ),
             format!(
-                "sampan undo pvc/{claim} -n {namespace} --before {:.8}",
+                "sampan app undo APP -n {namespace} --before {:.8}",
                 snapshot.run
             ),
         );

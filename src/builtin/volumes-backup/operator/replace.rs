@@ -61,6 +61,9 @@ impl Operator {
                 );
             }
         }
+        if self.app.get().is_some() && selection.at.is_some() {
+            others += "\nThe images stay as they are; `sampan app undo` also takes back an update.";
+        }
         self.confirm(self.question(plan, &others)).await?;
 
         let names = Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str()));

@@ -112,6 +112,10 @@ pub enum CommandError {
         "service {service} {failure}. Nothing was rolled back; see `sampan compose logs`, and run `up` again"
     )]
     ServiceFailed { service: String, failure: String },
+    #[error(
+        "the data was exchanged, but service {service} {failure}; see `sampan compose logs`. `sampan replaced` lists what was set aside"
+    )]
+    FailedAfterExchange { service: String, failure: String },
     #[error("the services run, but the ports of Service {0} are not published")]
     Unpublished(String),
     #[error("{0} is still being deleted; run the command again to finish")]

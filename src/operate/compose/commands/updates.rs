@@ -340,7 +340,9 @@ CommandError::Undo(format!("{error:#}{advice}").into()) })?;
                 no_deps: true,
                 ..StartOptions::default()
             };
-            self.start_services(project, &options).await?;
+            self.start_services(project, &options)
+                .await
+                .map_err(after_exchange)?;
         }
         Ok(summary)
     }
@@ -385,7 +387,7 @@ CommandError::Undo(format!("{error:#}{advice}").into()) })?;
             started = self.start_services(project, &options).await;
         }
         self.operator.back_up_undone(&restored).await;
-        started?;
+        started.map_err(after_exchange)?;
         Ok(vec![summary])
     }
 
@@ -423,6 +425,16 @@ CommandError::Undo(format!("{error:#}{advice}").into()) })?;
         )
         .await?;
         Ok(images)
+    }
+}
+
+/// The error of `up` says that nothing was rolled back, which is false after an undo or a restore.
+fn after_exchange(error: CommandError) -> CommandError {
+    match error {
+        CommandError::ServiceFailed { service, failure } => {
+            CommandError::FailedAfterExchange { service, failure }
+        }
+        other => other,
     }
 }
 

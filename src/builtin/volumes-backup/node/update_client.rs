@@ -98,7 +98,10 @@ impl UpdateGuard {
                 }
             }
             Ok(Err(_)) | Err(_) if notice.update.is_some() => warn(),
-            _ => {}
+            Ok(Ok(false)) => {}
+// A server before 0.6.0 takes no such snapshots.
+Ok(Err(error)) if error.status().is_some_and(|status| matches!(status.code, 403 | 404)) => {}
+Ok(Err(_)) | Err(_) => self.recorder().warning(&*image_use.pod, UNPROTECTED, "no server responds, so if this Pod is an update, its app's volumes have no snapshot from before it"),
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ContainerImage;
-use super::history::ContainerStart;
+use super::history::{ContainerStart, Update};
 use super::workload::{self, Images, is_top};
 
 /// What a node tells a server before it starts a container.
@@ -118,10 +118,7 @@ pub(crate) fn plan<'a>(
     let named = workload::images([pod]);
     let is_new_version = |status: &Value| {
         let key = format!("{name}/{}", status.text("name"));
-        let is_this_image = [&notice.image.id, &notice.image.digest]
-            .iter()
-            .any(|id| !id.is_empty() && status.text("imageID").ends_with(*id));
-        is_this_image
+        has_run(status, &notice.image)
             || replaced
                 .get(&key)
                 .is_some_and(|old| Some(old) != named.get(&key))
@@ -204,8 +201,57 @@ fn replaced_images(own: &Value, objects: &[Value]) -> Images {
     )
 }
 
+fn has_run(status: &Value, image: &ContainerImage) -> bool {
+    [&image.id, &image.digest]
+        .iter()
+        .any(|id| !id.is_empty() && status.text("imageID").ends_with(*id))
+}
+
+/// Whether a workload may have got another version of a tag after `updates`, the records of one update. No volume's history shows that
+/// of a workload without a volume, so this looks at its Pods.
+pub(crate) fn may_have_moved_tag(name: &str, updates: &[&Update], objects: &[Value]) -> bool {
+    let time = updates.iter().map(|update| update.time).max();
+    let recorded = || {
+        updates
+            .iter()
+            .flat_map(|update| update.after.iter().chain(&update.before))
+    };
+
+    let has_moved = |pod: &Value, status: &Value| {
+        let key = format!("{name}/{}", status.text("name"));
+        let mut containers = pod
+            .list("spec.initContainers")
+            .iter()
+            .chain(pod.list("spec.containers"));
+        let container = containers
+            .find(|container| container["name"] == status["name"])
+            .unwrap_or(&Value::Null);
+        let known = Vec::from_iter(recorded().filter(|(other, image)| {
+            **other == key && container["image"] == image.name && !image.id.is_empty()
+        }));
+        if container.text("image").contains('@') {
+            return false;
+        }
+        if known.is_empty() {
+            return container["imagePullPolicy"] == "Always";
+        }
+        !known.iter().any(|(_, image)| has_run(status, image))
+    };
+    objects
+        .iter()
+        .filter(|object| object["kind"] == "Pod" && workload_of(object) == name)
+        .filter(|pod| pod.text("metadata.creationTimestamp").parse().ok() > time)
+        .filter(|pod| {
+            !pod.list("spec.volumes")
+                .iter()
+                .any(|volume| volume["persistentVolumeClaim"].is_object())
+        })
+        .any(|pod| started(pod).any(|status| has_moved(pod, status)))
+}
+
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use super::*;
@@ -243,6 +289,37 @@ mod tests {
                 planned,
                 expected.then(|| (Some(ContainerImage::named(old)), ["data-db-0"].into())),
                 "{old} {reason} {release} {node}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_tag_that_may_have_moved_after_an_update_is_seen() {
+        let image = ContainerImage {
+            id: "sha256:2".into(),
+            ..ContainerImage::named("web:2")
+        };
+        let update = Update {
+            time: "2027-01-02T00:00:00Z".parse().unwrap(),
+            ..Update::new(Images::new(), [("Pod/web/app".into(), image)].into())
+        };
+        for (name, day, id, policy, expected) in [
+            ("web", 3, "sha256:3", "IfNotPresent", true),
+            ("web", 3, "sha256:2", "Always", false),
+            ("worker", 3, "sha256:3", "Always", true),
+            ("worker", 1, "sha256:3", "Always", false),
+            ("worker", 3, "sha256:3", "IfNotPresent", false),
+        ] {
+            let pod = json!({
+                "kind": "Pod",
+                "metadata": {"name": name, "creationTimestamp": format!("2027-01-0{day}T00:00:00Z")},
+                "spec": {"containers": [{"name": "app", "image": "web:2", "imagePullPolicy": policy}]},
+                "status": {"containerStatuses": [{"name": "app", "containerID": "c", "imageID": id}]},
+            });
+            assert_eq!(
+                may_have_moved_tag(&format!("Pod/{name}"), &[&update], &[pod]),
+                expected,
+                "{name} {day} {id} {policy}"
             );
         }
     }

@@ -209,6 +209,13 @@ impl Operator {
             &request.choice,
             plan.updates.values().map(|update| update.time).max(),
         ) {
+            let updates = Vec::from_iter(plan.updates.values());
+            for name in own {
+                anyhow::ensure!(
+                    !client::may_have_moved_tag(name, &updates, &objects),
+                    "nothing was changed: {name} may have got a newer image under the same tag, which has no snapshot; --before {id:.8} returns to {time:.0}, before the last recorded update"
+                );
+            }
             for name in own
                 .iter()
                 .filter(|name| plan.images.keys().all(|key| workload::of_key(key) != *name))

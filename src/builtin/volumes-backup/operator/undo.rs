@@ -40,7 +40,7 @@ pub struct UndoRequest {
     pub included: Vec<String>,
     /// The claims or absolute directories that stay as they are.
     pub excluded: Vec<String>,
-    /// A live snapshot is used only if it is included.
+    /// The owner has to decide on each volume whose snapshot is missing or live.
     pub is_strict: bool,
     /// The command line without the choice.
     pub command: String,
@@ -242,6 +242,10 @@ impl Operator {
             .find(|app| app.is_subject(subject));
         plan.left_out = excluded.clone();
         if let Some(app) = &app {
+            if request.is_strict {
+                plan.check_covers(&histories, &app.written)
+                    .context("nothing was changed")?;
+            }
             let is_outside =
                 |name: &&String| claims.iter().all(|claim| key_of(claim).name != **name);
             plan.left_out

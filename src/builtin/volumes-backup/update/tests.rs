@@ -529,3 +529,30 @@ fn a_new_init_container_is_an_update_and_a_copy_after_it_is_too_late() {
     objects[0]["status"] = json!({"initContainerStatuses": [{"name": "migrate", "containerID": "1", "imageID": "web@sha256:2"}]});
     assert_eq!(has_run("app", "pi", &objects), Some(true));
 }
+
+#[test]
+fn a_projects_volume_without_a_record_needs_a_decision() {
+    let mut claims =
+        [("web", after(&[1, 2])), ("db", ImageHistory::default())].map(|(claim, history)| {
+            ClaimHistory {
+                claim: claim.into(),
+                history,
+                ..ClaimHistory::default()
+            }
+        });
+    let plan = undo::plan(
+        &claims,
+        &Images::new(),
+        &UndoSubject::Project,
+        &UpdateChoice::Last,
+    )
+    .unwrap()
+    .unwrap();
+    let both = ["web".into(), "db".into()].into();
+    assert!(
+        matches!(plan.check_covers(&claims, &both), Err(UndoError::MissingCopy { claim, .. }) if claim == "db")
+    );
+    assert_eq!(plan.check_covers(&claims, &["web".into()].into()), Ok(()));
+    claims[1].has_opted_out = true;
+    assert_eq!(plan.check_covers(&claims, &both), Ok(()));
+}

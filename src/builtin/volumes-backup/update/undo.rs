@@ -14,6 +14,7 @@ use super::workload::{self, Images};
 
 /// The replicas of a StatefulSet get one update within this time.
 const ROLLOUT_WINDOW: SignedDuration = SignedDuration::from_hours(24);
+const UNRECORDED: &str = "its node has recorded none";
 
 /// Whose update is undone, within a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,6 +174,31 @@ pub struct UndoPlan {
 }
 
 impl UndoPlan {
+    /// Fails if one of the `written` claims would keep the new version's data without the owner's decision.
+    pub(crate) fn check_covers(
+        &self,
+        claims: &[ClaimHistory],
+        written: &BTreeSet<String>,
+    ) -> Result<(), UndoError> {
+        let is_update = self
+            .updates
+            .values()
+            .any(|update| update.kind == UpdateKind::Update);
+        let undecided = claims
+            .iter()
+            .filter(|claim| is_update && !claim.has_opted_out && !claim.is_shared);
+        match undecided
+            .map(|known| &known.claim)
+            .find(|claim| written.contains(*claim) && !self.updates.contains_key(*claim))
+        {
+            Some(claim) => Err(UndoError::MissingCopy {
+                claim: claim.clone(),
+                reason: UNRECORDED.to_owned(),
+            }),
+            None => Ok(()),
+        }
+    }
+
     /// Returns whether the Pod or workload had other images.
     pub(crate) fn revert(&self, object: &mut Value) -> bool {
         workload::set_images(object, |key, _| {
@@ -308,7 +334,7 @@ pub(crate) fn plan(
             if (is_app && lead.kind == UpdateKind::Update)
                 || changes.any(|(key, image)| runs(&history.images, key, image))
             {
-                return Err(missing("its node has recorded none"));
+                return Err(missing(UNRECORDED));
             }
             continue;
         };

@@ -7,6 +7,7 @@ pub mod checked;
 pub mod clock;
 pub mod disk;
 pub mod file;
+pub mod file_system;
 pub mod fstab;
 pub mod inbox;
 pub mod inotify;

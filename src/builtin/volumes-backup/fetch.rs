@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
 use sampan_pki::files::{create_private_dir, write_atomic};
 use sampan_util::disk;
+use sampan_util::file_system::can_rename;
 
 use super::stage::copy::copy_verified;
 use super::stage::entry::{Entry, check_depth, unless_gone};
@@ -26,6 +27,7 @@ use crate::repository::control::{Control, Reserve};
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::Snapshot;
 use crate::static_volume::excludes::Excludes;
+use crate::static_volume::kept_directories;
 use space::{Headroom, Situation};
 
 /// Leaves room for a timestamp in a file name.
@@ -86,6 +88,9 @@ impl Directory {
         unless_gone(fs::remove_dir_all(&incoming))?;
         let partial = incoming.join("partial");
         create_private_dir(&partial)?;
+        if extent.path.is_none() {
+            self.check_renames(Path::new(""))?;
+        }
         let headroom = Situation::observe(self, &partial, restic, snapshot).headroom();
         let downloaded = download(restic, snapshot, extent, &partial, headroom);
         let damaged = downloaded.inspect_err(|_| drop(fs::remove_dir_all(&incoming)))?;
@@ -95,7 +100,7 @@ impl Directory {
             && self.exists()?
         {
             // While this can still fail without leaving the Pods stopped.
-            self.part_to_replace(path)?;
+            self.check_renames(&self.part_to_replace(path)?)?;
         }
         if damaged.is_empty() {
             return Ok(None);
@@ -111,6 +116,22 @@ impl Directory {
             files: damaged.into_iter().take(MAX_REPORTED_FILES).collect(),
             list,
         }))
+    }
+
+    /// Fails if the exchange of `part` would stop halfway, at a directory that no rename leaves.
+    fn check_renames(&self, part: &Path) -> anyhow::Result<()> {
+        let mut directories = Vec::from_iter(part.parent().map(|parent| self.path.join(parent)));
+        if let Some(excludes) = &self.excludes {
+            directories.extend(kept_directories(&self.path, part, excludes)?);
+        }
+        for directory in directories {
+            anyhow::ensure!(
+                can_rename(&directory, &self.work("incoming"))?,
+                "{} is a btrfs subvolume or a mount point, so its files cannot be set aside; restore with --to-claim",
+                directory.display()
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn discard_download(&self) -> io::Result<()> {
@@ -250,6 +271,7 @@ impl Directory {
         unless_gone(fs::remove_dir_all(&incoming))?;
         create_private_dir(&incoming.join(checked(id)?))?;
 
+        self.check_renames(Path::new(""))?;
         copy_verified(source, &incoming.join(id).join(DATA), reserve, control)
             .inspect_err(|_| drop(fs::remove_dir_all(&incoming)))?;
         Ok(())
@@ -501,5 +523,28 @@ mod tests {
         assert_eq!(read(&path), "new");
         assert_eq!(read(&directory.retire("c").unwrap().unwrap()), "new");
         assert!(!path.exists());
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_restore_that_no_rename_can_finish_is_refused() {
+        let root = std::env::temp_dir().join(format!("sampan-renames-{}", std::process::id()));
+        let volume = Directory::new("pv", &root.join("data"));
+        let inner = volume.path.join("inner");
+        for path in [&inner, &volume.work("incoming")] {
+            fs::create_dir_all(path).unwrap();
+        }
+        rustix::mount::mount_bind(&inner, &inner).unwrap();
+        let [beside, inside] =
+            ["file", "inner/file"].map(|part| volume.check_renames(part.as_ref()));
+        rustix::mount::unmount(&inner, rustix::mount::UnmountFlags::DETACH).unwrap();
+        fs::remove_dir_all(root).unwrap();
+        beside.unwrap();
+        assert!(
+            inside
+                .unwrap_err()
+                .to_string()
+                .contains("inner is a btrfs subvolume or a mount point")
+        );
     }
 }

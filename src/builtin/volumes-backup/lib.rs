@@ -10,7 +10,6 @@ mod capture;
 pub mod controller;
 pub mod coverage;
 mod fetch;
-mod file_system;
 mod foreign;
 pub mod freezer;
 pub mod metrics;

@@ -74,22 +74,13 @@ impl Exchange<'_> {
         Ok(disk::exists(&self.aside)?.then_some(self.aside))
     }
 
-    fn holds_excluded(&self, part: &Path) -> io::Result<bool> {
-        for child in children(self.root, part)? {
-            if self.excludes.covers(&child) || self.holds_excluded(&child)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     fn clear(&self, part: &Path) -> io::Result<()> {
         let (present, aside) = (self.root.join(part), self.aside.join(part));
         if self.excludes.covers(part) || unless_gone(present.symlink_metadata())?.is_none() {
             return Ok(());
         }
         // The root always does: it holds the work directory.
-        if self.holds_excluded(part)? {
+        if holds_excluded(self.root, part, self.excludes)? {
             return children(self.root, part)?
                 .iter()
                 .try_for_each(|child| self.clear(child));
@@ -138,4 +129,29 @@ fn children(root: &Path, part: &Path) -> io::Result<Vec<PathBuf>> {
         .into_iter()
         .map(|(name, _)| part.join(name))
         .collect())
+}
+
+fn holds_excluded(root: &Path, part: &Path, excludes: &Excludes) -> io::Result<bool> {
+    for child in children(root, part)? {
+        if excludes.covers(&child) || holds_excluded(root, &child, excludes)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The directories that an exchange of `part` leaves in place, and whose entries it renames.
+pub(crate) fn kept_directories(
+    root: &Path,
+    part: &Path,
+    excludes: &Excludes,
+) -> io::Result<Vec<PathBuf>> {
+    if excludes.covers(part) || unless_gone(holds_excluded(root, part, excludes))? != Some(true) {
+        return Ok(Vec::new());
+    }
+    let mut kept = vec![root.join(part)];
+    for child in children(root, part)? {
+        kept.extend(kept_directories(root, &child, excludes)?);
+    }
+    Ok(kept)
 }

@@ -1,6 +1,5 @@
 //! k3s's variables and files as sources of options. In k3s mode they rank below all of ours; otherwise the variables are only named.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sampan_config::file::{self, ConfigFile};
@@ -11,6 +10,7 @@ use sampan_installer::manifest::DEFAULT_DATA_DIR;
 use sampan_installer::{Manifest, k3s};
 use sampan_kubelet::runtime::FOR_CONTAINERD;
 use sampan_util::disk;
+use sampan_util::file_system::share_disk;
 
 /// Below k3s's data directory: what k3s reads and Sampan does not, with the remedy.
 const UNREAD: [(&str, &str); 5] = [
@@ -259,12 +259,14 @@ fn choose_registries(settings: &mut Settings) {
 
 /// Owners mount or link a disk at k3s's directory to keep the data off an SD card. `ours` need not exist yet.
 fn unused_disk(theirs: &Path, ours: &Path) -> Option<String> {
-    let device = |path: &Path| {
-        let nearest = path.ancestors().find_map(|above| above.metadata().ok());
-        nearest.map(|metadata| metadata.dev())
+    let is_apart = |other: &Path| {
+        theirs.ancestors().find_map(|theirs| {
+            other
+                .ancestors()
+                .find_map(|other| share_disk(theirs, other))
+        }) == Some(false)
     };
-    let is_off_root = device(theirs) != device(Path::new("/"));
-    (is_off_root && device(theirs) != device(ours)).then(|| {
+    (is_apart(Path::new("/")) && is_apart(ours)).then(|| {
         format!(
             "{} is on another disk than the data, which is in {}: to use that disk, install with --data-dir",
             theirs.display(),

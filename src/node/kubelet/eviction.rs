@@ -20,6 +20,7 @@ use crate::state::{ContainerRun, RunState};
 use crate::{log_rotation, pod, qos};
 use rank::Consumer;
 use sampan_cri::runtime::v1::{ImageFsInfoRequest, RemoveContainerRequest};
+use sampan_util::file_system::share_disk;
 use sampan_util::{Shutdown, task};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -163,8 +164,7 @@ impl EvictionManager {
         if active.iter().all(|view| pod::is_critical(&view.pod)) {
             active.clear();
         }
-        let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
-        let is_one_disk = device(image_fs) == device(&settings.agent_dir);
+        let is_one_disk = share_disk(image_fs, &settings.agent_dir) == Some(true);
         let mut consumers = Vec::new();
         for view in active {
             let used = self.usage(&view, signal, is_one_disk).await;

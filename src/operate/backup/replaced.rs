@@ -23,6 +23,7 @@ use sampan_data_dir::replaced::{FORMAT, RECORD_FILE, Record};
 use sampan_reasons::checks::REPLACED_DATA;
 use sampan_replication::host::REPLICAS;
 use sampan_util::disk;
+use sampan_util::file_system::share_disk;
 
 pub use needed::{ClusterVolumes, Needs};
 pub use sampan_data_dir::replaced::Kind;
@@ -169,11 +170,10 @@ pub fn describe_on_disk(settings: &Settings, path: &Path) -> Option<String> {
     /// The checks run twice a minute, and replaced data does not change.
     static SIZES: Mutex<BTreeMap<PathBuf, Size>> = Mutex::new(BTreeMap::new());
 
-    let device = path.metadata().ok()?.dev();
     let mut found = Listing::take(settings, &[]).found;
     let mut sizes = SIZES.lock();
     sizes.retain(|path, _| found.iter().any(|data| data.path == *path));
-    found.retain(|data| data.device == device);
+    found.retain(|data| share_disk(&data.path, path) == Some(true));
 
     let began = Instant::now();
     let mut total = Size::default();

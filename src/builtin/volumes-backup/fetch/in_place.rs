@@ -1,11 +1,11 @@
 //! Restores a snapshot into a static volume, whose directory stays where it is.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use sampan_util::disk;
+use sampan_util::file_system::can_rename;
 
 use super::Directory;
 use crate::repository::restic::Restic;
@@ -50,7 +50,7 @@ impl Directory {
     pub(super) fn replaced_outside(&self) -> Option<PathBuf> {
         let parent = self.path.parent()?;
         let is_whole_disk = content::mount_point(&self.path).ok()? == self.path
-            || parent.metadata().ok()?.dev() != self.path.metadata().ok()?.dev();
+            || !can_rename(&self.path, parent).ok()?;
         if is_whole_disk {
             return None;
         }

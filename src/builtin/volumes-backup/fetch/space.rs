@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use sampan_config::Settings;
 use sampan_util::disk;
+use sampan_util::file_system::share_disk;
 
 use super::Directory;
 use crate::WORK_DIRECTORY;
-use crate::file_system::FileSystemId;
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::Snapshot;
 
@@ -45,7 +45,6 @@ impl Situation {
         restic: &Restic,
         snapshot: &Snapshot,
     ) -> Self {
-        let device = FileSystemId::of;
         let settings = Settings {
             data_dir: restic.data_dir.clone(),
             ..Settings::default()
@@ -60,8 +59,7 @@ impl Situation {
         let node = sampan_data_dir::stored_node_name(&settings);
 
         Self {
-            is_nodes_disk: device(&settings.agent_dir())
-                .is_none_or(|own| Some(own) == device(incoming)),
+            is_nodes_disk: share_disk(&settings.agent_dir(), incoming).unwrap_or(true),
             is_disk_empty: rustix::fs::statvfs(incoming).is_ok_and(|disk| {
                 disk.f_blocks.saturating_sub(disk.f_bfree) <= disk.f_blocks / EMPTY_SHARE
             }),

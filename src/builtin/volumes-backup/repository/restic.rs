@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal};
 use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_config::settings::NodeLink;
+use sampan_util::file_system::share_disk;
 use serde_json::Value;
 
 use super::control::{Control, NoSpace, Reserve};
@@ -23,7 +24,6 @@ use super::listing::ListingGap;
 use super::lock::{self, ClusterNodes, LockHolder, LockWatcher};
 use super::slow_link::{self, PackFailures};
 use super::{Repository, lineage};
-use crate::file_system::FileSystemId;
 
 const INHERITED: [&str; 12] = [
     "PATH",
@@ -516,10 +516,10 @@ impl Restic {
 
     /// The repository's directory, if it is on the disk of the data directory or of `volume`.
     pub fn shared_disk(&self, volume: &Path) -> Option<&Path> {
-        let device = FileSystemId::of;
         let is_shared = |path: &&Path| {
-            device(path).is_some()
-                && [device(&self.data_dir), device(volume)].contains(&device(path))
+            [&self.data_dir, volume]
+                .iter()
+                .any(|own| share_disk(own, path) == Some(true))
         };
         self.repository.directory().filter(is_shared)
     }

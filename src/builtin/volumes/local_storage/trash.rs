@@ -9,7 +9,6 @@ mod tests;
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
@@ -17,6 +16,7 @@ use parking_lot::Mutex;
 use sampan_config::VOLUME_TRASH_DIRECTORY as DIRECTORY;
 use sampan_types::inventory::DirectoryPosition;
 use sampan_util::disk;
+use sampan_util::file_system::can_rename;
 use serde::{Deserialize, Serialize};
 
 use super::claim::ClaimTemplate;
@@ -87,13 +87,13 @@ impl TrashedVolume {
         if self.path() == target {
             return Ok(false);
         }
-        let Some(trashed) = disk::entry(&self.path())? else {
+        if disk::entry(&self.path())?.is_none() {
             if self.restored_to.as_deref() == Some(target) && disk::exists(target)? {
                 return Ok(false);
             }
             return Err(disk::Error::unreadable(&self.path(), ErrorKind::NotFound.into()).into());
-        };
-        match target.with_file_name("").metadata()?.dev() == trashed.dev() {
+        }
+        match can_rename(&self.path().with_file_name(""), &target.with_file_name(""))? {
             true => Ok(true),
             false => Err(io::Error::other(
                 "the claim's present volume is on another disk; use --to-claim with --from-trash",

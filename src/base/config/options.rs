@@ -1009,7 +1009,7 @@ pub static OPTIONS: &[OptionDef] = &[
         "NAME",
         None,
         Both,
-        "containerd snapshotter: overlayfs, native, btrfs or zfs (default: overlayfs, or native if the data directory is on an overlay)",
+        "containerd snapshotter: overlayfs, native, btrfs or zfs (default: overlayfs, or native where no overlay can be mounted)",
         |s, v| {
             s.snapshotter = Some(snapshotter(v)?);
             Ok(())

@@ -7,6 +7,7 @@
 pub mod binaries;
 pub mod config;
 pub mod features;
+mod host;
 pub mod images;
 pub(crate) mod info;
 mod layers;

@@ -7,12 +7,12 @@
 
 use super::binaries;
 use super::config::{ContainerdConfig, render_config};
-use super::info::{self, DEFAULT_SNAPSHOTTER};
+use super::info;
 use super::layers::DurableLayers;
 use super::process::{self, Launch, Process};
 use super::registries::Registries;
 use super::shims::Shims;
-use super::{Error, log, pause};
+use super::{Error, host, log, pause};
 use crate::cgroup::Driver;
 use crate::settings::CONTAINERD;
 use sampan_cri::import::{Importer, oci};
@@ -336,8 +336,10 @@ impl ContainerdLauncher {
         registries.mirrors_only = settings.mirrors_only;
         registries.write(&registry)?;
         let pause_image = settings.pause_image.as_deref().unwrap_or(pause::NAME);
-        let chosen = settings.snapshotter.as_deref();
-        let snapshotter = chosen.unwrap_or_else(|| snapshotter(&root));
+        let snapshotter = match &settings.snapshotter {
+            Some(chosen) => chosen.as_str(),
+            None => host::snapshotter(&root)?,
+        };
         let config = ContainerdConfig {
             root,
             state: state.clone(),
@@ -349,7 +351,7 @@ impl ContainerdLauncher {
             sandbox_image: pause_image.to_owned(),
             snapshotter: snapshotter.to_owned(),
             max_concurrent_downloads: settings.max_concurrent_downloads,
-            may_lower_oom_score: may_lower_oom_score(),
+            may_lower_oom_score: host::may_lower_oom_score(),
             other_runtimes: binaries::other_runtimes(&own),
         };
         let launch = Launch {
@@ -466,25 +468,4 @@ fn make_private(folder: &Path) -> Result<(), Error> {
         .mode(0o711)
         .create(folder)
         .map_err(Error::file("create", folder))
-}
-
-/// Picks the snapshotter. overlayfs cannot be stacked on overlayfs, as in a container, so layers
-/// are copied there.
-fn snapshotter(root: &Path) -> &'static str {
-    const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
-    match rustix::fs::statfs(root) {
-        #[allow(clippy::unnecessary_cast)] // The field's type differs between architectures.
-        Ok(found) if found.f_type as u64 == OVERLAYFS_MAGIC => "native",
-        _ => DEFAULT_SNAPSHOTTER,
-    }
-}
-
-fn may_lower_oom_score() -> bool {
-    const CAP_SYS_RESOURCE: u64 = 1 << 24;
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    status
-        .lines()
-        .find_map(|line| line.strip_prefix("CapEff:"))
-        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .is_some_and(|mask| mask & CAP_SYS_RESOURCE != 0)
 }

@@ -14,14 +14,16 @@ use sampan_kubelet::images::sharing::Sharing;
 use sampan_kubelet::machine::MachineInfo;
 use sampan_kubelet::node::{LeaseInterval, lease, traffic};
 use sampan_kubelet::runtime::supervisor::RuntimeLiveness;
+use sampan_kubelet::runtime::trial::{STOP_GRACE, try_sandbox};
 use sampan_kubelet::server::{self, KubeletAuth, ServerState};
 use sampan_kubelet::settings::ImageGc;
 use sampan_kubelet::{Kubelet, Settings};
 use sampan_net::health::CheckScope;
-use sampan_util::{Shutdown, task};
+use sampan_util::{Backoff, Shutdown, task};
 use sampan_volumes_backup::node::UpdateGuard;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use super::launch::together;
 use super::{
@@ -244,7 +246,45 @@ impl PreparedKubelet {
         let serve = async { serve.await.context("kubelet server") };
         let run = kubelet.run(stop.clone());
         let run = async { run.await.context("kubelet") };
-        together(&stop, serve, run).await
+        let (result, ()) =
+            tokio::join!(biased; together(&stop, serve, run), Box::pin(self.try_sandboxes(&stop)));
+        result
+    }
+
+    /// Reports a failing component until a sandbox has started. Another pause image than ours would have to be pulled.
+    async fn try_sandboxes(&self, stop: &Shutdown) {
+        const PART: &str = "sandbox";
+        const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
+
+        let Some(cgroups) = self
+            .cgroups
+            .as_ref()
+            .filter(|_| self.settings.pause_confines_itself)
+        else {
+            return;
+        };
+        let parts = &self.context.host.parts;
+        let runtime = Runtime::new(self.channel.clone());
+        for attempt in 0.. {
+            let outcome = tokio::select! {
+                outcome = try_sandbox(&runtime, cgroups.kubepods()) => outcome,
+                () = async { stop.wait().await; sleep(STOP_GRACE).await } => return,
+            };
+            match outcome {
+                Ok(Ok(())) => {
+                    if parts.reports().iter().any(|report| report.name == PART) {
+                        parts.set_state(PART, Ok(()));
+                        parts.forget(PART);
+                    }
+                    return;
+                }
+                Ok(Err(failure)) => parts.set_state(PART, Err(failure.to_string())),
+                Err(error) => tracing::debug!(%error, "cannot try a sandbox yet"),
+            }
+            if timeout(RETRY.delay(attempt), stop.wait()).await.is_ok() {
+                return;
+            }
+        }
     }
 
     fn server_state(&self, kubelet: &Kubelet) -> anyhow::Result<ServerState> {

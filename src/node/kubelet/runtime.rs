@@ -17,6 +17,7 @@ mod process;
 pub mod registries;
 pub mod shims;
 pub mod supervisor;
+pub mod trial;
 
 pub use process::FOR_CONTAINERD;
 pub use supervisor::{RuntimeHandle, RuntimeSettings, start};

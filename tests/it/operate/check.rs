@@ -266,3 +266,31 @@ fn pods_work_beside_docker_and_after_an_image_prune() {
     let (passes, found) = findings(&mut sampan(&node, "check"));
     assert!(passes, "{found}");
 }
+
+#[test]
+fn check_fails_while_no_sandbox_can_start() {
+    let scratch = Scratch::new("no-runc");
+    let [itself, outside] = netns::pair();
+    let runc = scratch.path().join("d/agent/bin/runc");
+    run(Command::new("install")
+        .args(["-D", "/bin/false"])
+        .arg(&runc));
+    let server = Node::launch(&scratch, &itself, &[]);
+    let node = Node {
+        server,
+        itself,
+        outside,
+        scratch,
+    };
+    let until_check = |is_broken: bool| {
+        eventually("check follows the runtime", || {
+            let (passes, text) = findings(&mut sampan(&node, "check"));
+            (passes != is_broken && text.contains("no Pod can start") == is_broken)
+                .then_some(())
+                .ok_or(text)
+        })
+    };
+    until_check(true);
+    std::fs::remove_file(runc).unwrap();
+    until_check(false);
+}

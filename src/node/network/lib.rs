@@ -23,6 +23,7 @@ pub mod install;
 pub mod ipam;
 pub mod key;
 pub mod names;
+pub mod nat_support;
 pub mod overlay;
 mod own;
 pub mod plan;

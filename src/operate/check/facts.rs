@@ -10,10 +10,12 @@ use sampan_config::{IsDisabled, Settings};
 use sampan_installer::runtime::PrivateRuntime;
 use sampan_kubelet::cgroup::{Hierarchy, RootFault};
 use sampan_kubelet::runtime::binaries;
+use sampan_netlink::nft::Family;
 use sampan_netlink::route::Connection;
 use sampan_network::forwarding::{Firewall, Obstacle, Port, Uplink, legacy};
+use sampan_network::nat_support::try_nat;
 use sampan_network::plan::NodeFacts;
-use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL};
+use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL, family_of};
 use sampan_network::{host_facts, overlay};
 use sampan_pki::CertificateInfo;
 
@@ -45,6 +47,8 @@ pub(super) struct Facts {
     /// `None` where the built-in pod network does not run.
     pub(super) network: Option<Network>,
     pub(super) disks: Option<Disks>,
+    /// The address families for which the kernel refuses NAT rules.
+    pub(super) missing_nat: Vec<Family>,
     pub(super) nftables: Filter,
     pub(super) legacy: Filter,
     pub(super) probes: Probes,
@@ -118,14 +122,26 @@ impl Facts {
         let needs_plugin = is_running == Some(true)
             && !has_network
             && settings.container_runtime_endpoint.is_none();
+        let failing_components = sampan_data_dir::read_failing(&settings.data_dir);
+        // A network that works has loaded such rules already.
+        let untried = cidrs
+            .iter()
+            .filter(|_| !is_up || !failing_components.is_empty());
+        let lacks_nat = |family: &Family| {
+            matches!(try_nat(*family), Err(sampan_netlink::Error::Refused { .. }))
+        };
         Self {
+            missing_nat: untried
+                .map(|cidr| family_of(cidr.addr()))
+                .filter(lacks_nat)
+                .collect(),
             data_dir: settings.data_dir.clone(),
             is_running,
             is_server: !is_agent(settings),
             link: is_agent(settings).then_some(settings.link),
             default_interface: sampan_kubelet::node::traffic::uplink(),
             waiting: super::waiting(settings),
-            failing_components: sampan_data_dir::read_failing(&settings.data_dir),
+            failing_components,
             backup_failures: backup_failures(settings),
             clock: Clock::read(settings),
             addresses: Addresses::read(settings),

@@ -5,6 +5,7 @@ use std::path::Path;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::settings::NodeLink;
 use sampan_kubelet::cgroup::RootFault;
+use sampan_netlink::nft::Family;
 use sampan_network::overlay::VXLAN_PORT;
 use sampan_network::overlay::probe::PathFault;
 use sampan_reasons::checks;
@@ -40,6 +41,7 @@ static CHECKS: &[(&str, Rule)] = &[
     ("mount propagation", mount_propagation),
     (checks::IP_FORWARDING, forwarding),
     ("node addresses", node_addresses),
+    ("NAT", nat),
     (checks::FIREWALL, firewall),
     (checks::IPTABLES_LEGACY, legacy),
     (super::INGRESS_PORTS, ingress_ports),
@@ -419,6 +421,15 @@ fn resolvers(facts: &Facts) -> Outcome {
         "{problem}. Fix that file or set --resolv-conf; on an air-gapped machine, ignore this"
     );
     Some(all(Warning, [remedy]))
+}
+
+fn nat(facts: &Facts) -> Outcome {
+    let remedies = facts.missing_nat.iter().map(|family| {
+let version = if *family == Family::Ip6 { 6 } else { 4 };
+format!("the kernel has no nftables NAT for IPv{version}, so Services cannot work. Reboot if the kernel was updated. Otherwise run, \
+             on the host if this is a container: modprobe -a nft_chain_nat nft_nat nft_masq nft_fib_ipv{version}")
+});
+    Some(all(Error, remedies)).filter(|findings| !findings.is_empty())
 }
 
 #[cfg(test)]

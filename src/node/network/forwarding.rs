@@ -15,8 +15,8 @@ use std::fmt;
 use ipnet::IpNet;
 use sampan_netlink::nft::{ChainInfo, Connection, Family, RuleInfo};
 
+pub use packet::{MDNS_GROUP, Port, Uplink};
 use packet::{Packet, Side};
-pub use packet::{Port, Uplink};
 use remedy::FirewallOwner;
 
 const HOOK_INPUT: u32 = 1;
@@ -142,7 +142,7 @@ impl Firewall {
         let program = FirewallOwner::of(chain, self);
         let commands = dropped
             .iter()
-            .map(|packet| program.command(chain, family, packet));
+            .map(|packet| program.command(self, chain, family, packet));
         (!dropped.is_empty()).then(|| Obstacle {
             family: family.as_str().to_owned(),
             table: chain.table.clone(),
@@ -366,5 +366,49 @@ mod tests {
         let chains = [chain(IP, "filter", "FORWARD", Some(2), false)];
         let rules = ["FORWARD jump a", "a jump FORWARD"].map(|text| rule(IP, "filter", text));
         assert!(commands(&chains, &rules).is_empty());
+    }
+
+    #[test]
+    fn firewalld_opens_mdns_in_the_zone_of_the_interface() {
+        // Versions 1 and 2 dispatch in different ways.
+        for (dispatch, verb) in [
+            ("filter_INPUT_ZONES", "goto"),
+            ("filter_INPUT_POLICIES", "jump"),
+        ] {
+            let own = |text: &str| rule(INET, "firewalld", text);
+            let of_link = |link: &str, zone: &str| RuleInfo {
+                conditions: vec![Condition::Interface(link.into())],
+                ..own(&format!("{dispatch} {verb} filter_IN_{zone}"))
+            };
+            let firewall = Firewall {
+                chains: vec![chain(INET, "firewalld", "filter_INPUT", Some(1), true)],
+                rules: vec![
+                    own(&format!("filter_INPUT jump {dispatch}")),
+                    own(&format!("{dispatch} jump filter_IN_policy_allow-host-ipv6")),
+                    of_link("eth0", "work"),
+                    of_link("wlan0", "home"),
+                    own(&format!("{dispatch} {verb} filter_IN_FedoraServer")),
+                    own("filter_IN_home to 224.0.0.251/32 accept"),
+                ],
+                is_legacy: false,
+            };
+            for (link, zone) in [
+                ("eth0", Some("work")),
+                ("eth1", Some("FedoraServer")),
+                ("wlan0", None),
+            ] {
+                let uplink = Uplink {
+                    name: link.into(),
+                    address: "192.168.1.2/24".parse().unwrap(),
+                };
+                let closed = firewall.closed_ports(&uplink, &[Port::MDNS]);
+                assert_eq!(
+                    closed.first().map(|one| one.commands[0].clone()),
+                    zone.map(|zone| format!(
+                        "firewall-cmd --permanent --zone={zone} --add-port=5353/udp"
+                    ))
+                );
+            }
+        }
     }
 }

@@ -12,7 +12,7 @@ use sampan_kubelet::cgroup::{Hierarchy, RootFault};
 use sampan_kubelet::runtime::binaries;
 use sampan_netlink::nft::Family;
 use sampan_netlink::route::Connection;
-use sampan_network::forwarding::{Firewall, Obstacle, Port, Uplink, legacy};
+use sampan_network::forwarding::{Firewall, MDNS_GROUP, Obstacle, Port, Uplink, legacy};
 use sampan_network::nat_support::try_nat;
 use sampan_network::plan::NodeFacts;
 use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL, family_of};
@@ -97,6 +97,7 @@ pub(super) struct Filter {
     pub(super) obstacles: Vec<Obstacle>,
     pub(super) closed_ports: Vec<Obstacle>,
     pub(super) closed_ingress_ports: Vec<Obstacle>,
+    pub(super) closed_mdns: Vec<Obstacle>,
 }
 
 impl Facts {
@@ -330,6 +331,11 @@ impl Filter {
             read_error: None,
             obstacles: firewall.obstacles(cidrs),
             closed_ports: closed(&ports),
+            closed_mdns: Vec::from_iter(
+                closed(&[Port::MDNS])
+                    .into_iter()
+                    .filter(|_| announces_local_names()),
+            ),
             closed_ingress_ports: closed(&Vec::from_iter(ingress.map(Port::Tcp))),
         }
     }
@@ -406,4 +412,14 @@ fn cluster_cidrs(settings: &Settings) -> Vec<IpNet> {
         }
         None => settings.cluster_cidrs.clone(),
     }
+}
+
+/// The ingress binds to the mDNS group while it has a `.local` name. Avahi binds to the wildcard address.
+fn announces_local_names() -> bool {
+    let group = format!(
+        ": {:08X}:{:04X} ",
+        u32::from_ne_bytes(MDNS_GROUP.ip().octets()),
+        MDNS_GROUP.port()
+    );
+    fs::read_to_string("/proc/thread-self/net/udp").is_ok_and(|sockets| sockets.contains(&group))
 }

@@ -45,6 +45,7 @@ static CHECKS: &[(&str, Rule)] = &[
     (checks::FIREWALL, firewall),
     (checks::IPTABLES_LEGACY, legacy),
     (super::INGRESS_PORTS, ingress_ports),
+    ("local names", local_names),
     (checks::OTHER_NODES, other_nodes),
     (checks::UPSTREAM_DNS, resolvers),
 ];
@@ -432,6 +433,17 @@ format!("the kernel has no nftables NAT for IPv{version}, so Services cannot wor
     Some(all(Error, remedies)).filter(|findings| !findings.is_empty())
 }
 
+fn local_names(facts: &Facts) -> Outcome {
+    let closed = facts
+        .nftables
+        .closed_mdns
+        .iter()
+        .chain(&facts.legacy.closed_mdns);
+    let effect = "for the LAN, so no other machine resolves the .local name of an Ingress";
+    let remedies = closed.map(|one| one.to_string().replacen("for other nodes", effect, 1));
+    Some(all(Warning, remedies)).filter(|findings| !findings.is_empty())
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -495,7 +507,10 @@ mod tests {
     fn a_healthy_node_passes_every_check() {
         let report = evaluate(&healthy());
         let mut expected: Vec<&str> = CHECKS.iter().map(|check| check.0).collect();
-        expected.retain(|subject| *subject != super::super::INGRESS_PORTS);
+        // Without a finding, `firewall` speaks for these.
+        expected.retain(|subject| {
+            ![super::super::INGRESS_PORTS, "NAT", "local names"].contains(subject)
+        });
         assert_eq!((report.passed, report.findings), (expected, vec![]));
     }
 
@@ -513,6 +528,11 @@ mod tests {
     fn each_fault_is_one_finding_with_its_severity_and_remedy() {
         type Break = fn(&mut Facts);
         let rows: &[(Break, &str, &str)] = &[
+            (
+                |f| f.missing_nat.push(Family::Ip6),
+                "problem: NAT",
+                "nft_fib_ipv6",
+            ),
             (
                 |f| f.is_running = Some(false),
                 "problem: process",

@@ -1,5 +1,7 @@
 //! Simulates what a chain does with the first packet of a connection, of which only some fields are known.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+
 use ipnet::IpNet;
 use sampan_netlink::nft::build::{TCP, UDP};
 use sampan_netlink::nft::{ChainInfo, Condition, Family, RuleInfo, Verdict};
@@ -8,6 +10,7 @@ use crate::settings::family_of;
 
 /// The kernel allows no deeper jumps.
 const MAX_DEPTH: usize = 16;
+pub const MDNS_GROUP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(224, 0, 0, 251), 5353);
 
 /// Which address of a packet is a Pod's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +34,8 @@ pub enum Port {
 }
 
 impl Port {
+    pub const MDNS: Self = Self::Udp(MDNS_GROUP.port());
+
     /// The protocol's name and number, and the port.
     pub(super) fn parts(self) -> (&'static str, u8, u16) {
         match self {
@@ -138,7 +143,7 @@ impl Packet<'_> {
     }
 
     /// `None`: it depends on a field that is not known.
-    fn matches(&self, rule: &RuleInfo) -> Option<bool> {
+    pub(super) fn matches(&self, rule: &RuleInfo) -> Option<bool> {
         let all: Vec<Option<bool>> = rule.conditions.iter().map(|one| self.meets(one)).collect();
         if all.contains(&Some(false)) {
             return Some(false);
@@ -159,6 +164,9 @@ impl Packet<'_> {
             }
             (Self::Neighbour(uplink, _), Condition::Source(network)) => {
                 within(&uplink.address, network)
+            }
+            (Self::Neighbour(_, Port::MDNS), Condition::Destination(network)) => {
+                Some(network.contains(&IpAddr::V4(*MDNS_GROUP.ip())))
             }
             (Self::Neighbour(uplink, _), Condition::Destination(network)) => {
                 Some(network.contains(&uplink.address.addr()))

@@ -1,6 +1,6 @@
 //! The command that lets a dropped packet pass, in the terms of the program that owns the chain.
 
-use sampan_netlink::nft::{ChainInfo, Family};
+use sampan_netlink::nft::{ChainInfo, Family, Verdict};
 
 use super::packet::{Packet, Side};
 use super::{Firewall, HOOK_INPUT};
@@ -46,7 +46,13 @@ impl FirewallOwner {
         self != Self::Firewalld || side == Side::Source
     }
 
-    pub(super) fn command(self, chain: &ChainInfo, family: Family, packet: &Packet<'_>) -> String {
+    pub(super) fn command(
+        self,
+        firewall: &Firewall,
+        chain: &ChainInfo,
+        family: Family,
+        packet: &Packet<'_>,
+    ) -> String {
         let six = if packet.family() == Family::Ip6 {
             "6"
         } else {
@@ -67,8 +73,11 @@ impl FirewallOwner {
             }
             Packet::Neighbour(_, port) => {
                 let (protocol, _, number) = port.parts();
+                let zone = firewalld_zone(firewall, packet)
+                    .map(|zone| format!("--zone={zone} "))
+                    .unwrap_or_default();
                 [
-                    format!("--add-port={port}"),
+                    format!("{zone}--add-port={port}"),
                     port.to_string(),
                     format!("-p {protocol} --dport {number}"),
                     format!("{protocol} dport {number}"),
@@ -92,4 +101,24 @@ impl FirewallOwner {
     pub(super) fn last_command(self) -> Option<String> {
         (self == Self::Firewalld).then(|| "firewall-cmd --reload".to_owned())
     }
+}
+
+/// The zone to which firewalld sends a packet. Without `--zone`, a port opens in the default zone, which may be another.
+fn firewalld_zone<'a>(firewall: &'a Firewall, packet: &Packet<'_>) -> Option<&'a str> {
+    let dispatching = firewall
+        .rules
+        .iter()
+        .filter(|rule| rule.chain.contains("INPUT_") && packet.matches(rule) == Some(true));
+    dispatching
+        .filter_map(|rule| match rule.verdict.as_ref()? {
+            Verdict::Goto(to) | Verdict::Jump(to) => {
+                to.trim_start_matches("filter_").strip_prefix("IN_")
+            }
+            _ => None,
+        })
+        .find(|zone| !zone.starts_with("policy_") && *zone != "allow-host-ipv6")
+        .filter(|zone| {
+            zone.bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        })
 }

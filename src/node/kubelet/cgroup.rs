@@ -16,6 +16,7 @@ mod systemd;
 pub mod usage;
 
 pub use driver::{Hierarchy, Version};
+pub use memory_guard::MemoryRoom;
 pub use nested::RootFault;
 pub use resources::{Resources, pod_resources};
 pub use usage::Usage;

@@ -4,6 +4,7 @@
 //! threshold is due it first reclaims dead containers and unused images, then evicts one Pod at a time, in the order of
 //! [`rank`], and measures again when that Pod has released what it held.
 
+mod memory_volumes;
 pub mod rank;
 pub mod signals;
 pub mod thresholds;
@@ -15,14 +16,15 @@ use crate::disk_usage::{self, Size};
 use crate::images::Puller;
 use crate::manager::{ManagerInbox, ManagerMessage, PodView, PodViews};
 use crate::node::node_reference;
+use crate::plan::Verdict;
 use crate::settings::Settings;
 use crate::state::{ContainerRun, RunState};
 use crate::{log_rotation, pod, qos};
+use k8s_openapi::api::core::v1::Pod;
 use rank::Consumer;
 use sampan_cri::runtime::v1::{ImageFsInfoRequest, RemoveContainerRequest};
 use sampan_util::file_system::share_disk;
 use sampan_util::{Shutdown, task};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +70,9 @@ impl EvictionManager {
         let settings = &self.context.settings;
         let mut tracker = ThresholdTracker::default();
         let (mut known_image_fs, mut has_reclaimed) = (None, false);
+        let mut oom_events = None;
         loop {
+            oom_events = self.guard_memory(oom_events).await;
             if known_image_fs.is_none() {
                 known_image_fs = self.image_fs().await;
             }
@@ -93,6 +97,25 @@ impl EvictionManager {
         }
     }
 
+    /// Takes and returns the number of OOM events that have been seen.
+    async fn guard_memory(&self, mut oom_events: Option<u64>) -> Option<u64> {
+        let context = Arc::clone(&self.context);
+        let views = Arc::clone(&self.views);
+        let relieve = move || {
+            (
+                memory_volumes::relieve(&context, &views, &mut oom_events),
+                oom_events,
+            )
+        };
+        let (relief, oom_events) = task::spawn_blocking(relieve).await.ok()?;
+        match relief {
+            Ok(None) => {}
+            Ok(Some((pod, verdict))) => self.evict_pod(&pod, Signal::Memory, verdict).await,
+            Err(error) => tracing::warn!(%error, "failed to limit the memory of all Pods together"),
+        }
+        oom_events
+    }
+
     async fn image_fs(&self) -> Option<PathBuf> {
         let request = self.images.images().image_fs_info(ImageFsInfoRequest {});
         let reply = timeout(INTERVAL, request).await.ok()?.ok()?;
@@ -106,11 +129,6 @@ impl EvictionManager {
     async fn check(&self, tracker: &mut ThresholdTracker, image_fs: &Path) -> Option<Breach> {
         let (context, image_fs) = (Arc::clone(&self.context), image_fs.to_owned());
         let observe = move || {
-            if let Some(cgroups) = &context.cgroups
-                && let Err(error) = cgroups.guard_memory(context.settings.memory_guard)
-            {
-                tracing::warn!(%error, "failed to limit the memory of all Pods together");
-            }
             signals::observe(
                 &context.settings.agent_dir,
                 &image_fs,
@@ -184,21 +202,26 @@ impl EvictionManager {
             return false;
         };
         let verdict = rank::verdict(&settings.eviction, breach, victim);
-        tracing::warn!(pod = %pod::describe(&victim.pod), signal = signal.name(), "evicting a Pod");
+        self.evict_pod(&victim.pod, signal, verdict).await;
+        true
+    }
+
+    /// Returns when the Pod has released what it held.
+    async fn evict_pod(&self, victim: &Pod, signal: Signal, verdict: Verdict) {
+        tracing::warn!(pod = %pod::describe(victim), signal = signal.name(), "evicting a Pod");
         crate::metrics::EVICTIONS.count(&[("eviction_signal", signal.name())]);
         let grace = Duration::from_secs(verdict.grace.unwrap_or(0).unsigned_abs());
         self.notes.send(ManagerMessage::Evicted(
-            pod::uid(&victim.pod).to_owned(),
+            pod::uid(victim).to_owned(),
             verdict,
         ));
-        let released = self.views.released(pod::uid(&victim.pod));
+        let released = self.views.released(pod::uid(victim));
         if timeout(grace.saturating_add(CLEANUP_TIMEOUT), released)
             .await
             .is_err()
         {
-            tracing::warn!(pod = %pod::describe(&victim.pod), "an evicted Pod did not stop in time");
+            tracing::warn!(pod = %pod::describe(victim), "an evicted Pod did not stop in time");
         }
-        true
     }
 
     async fn usage(&self, view: &PodView, signal: Signal, is_one_disk: bool) -> u64 {

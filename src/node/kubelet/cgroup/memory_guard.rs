@@ -17,6 +17,17 @@ const STEP: u64 = 8 * MIB;
 const THRASHING_FAULTS: u64 = 20;
 const ZFS_STATS: &str = "/proc/spl/kstat/zfs/arcstats";
 
+/// What is left for all Pods together.
+#[derive(Debug, Clone, Copy)]
+pub struct MemoryRoom {
+    pub bytes: u64,
+    pub is_exhausted: bool,
+    /// How often the kernel has found no room. Version 1 does not count that.
+    pub oom_events: u64,
+    used: u64,
+    limit: u64,
+}
+
 /// All values are in bytes.
 #[derive(Debug, Clone, Copy)]
 struct Observed {
@@ -59,13 +70,13 @@ fn reclaimable_zfs_cache(stats: &str) -> u64 {
 
 impl Cgroups {
     /// Adjusts the limit, or lifts it. It is on the cgroup above `kubepods`, whose own limit stands for reserved memory.
-    pub fn guard_memory(&self, is_enabled: bool) -> Result<(), Error> {
+    pub fn guard_memory(&self, is_enabled: bool) -> Result<Option<MemoryRoom>, Error> {
         let (usage, machine) = (self.usage(&self.top), Memory::read());
         let Some(pods) = usage
             .unreclaimable_bytes
             .filter(|_| machine.total_bytes > 0)
         else {
-            return Ok(());
+            return Ok(None);
         };
         let zfs = std::fs::read_to_string(ZFS_STATS).unwrap_or_default();
         let seen = Observed {
@@ -77,20 +88,29 @@ impl Cgroups {
 
         let limit = is_enabled.then(|| limit_for(seen));
         let room = limit.map_or(u64::MAX, |limit| limit.saturating_sub(pods));
-        let must_kill = self.version() == Version::V2
-            && is_thrashing(seen.total, room, || self.major_fault_rate());
-        if must_kill {
-            tracing::warn!(
-                used = pods,
-                "the Pods have used up the node's memory; invoking the OOM killer"
-            );
-            // Under a limit that reclaim cannot meet, the kernel chooses a victim at once. Version 1 refuses such a limit.
-            self.limit_memory(Some(pods.saturating_sub(MIB)))?;
-        }
-        if must_kill || limit != seen.limit {
+        if limit != seen.limit {
             self.limit_memory(limit)?;
         }
-        Ok(())
+        Ok(limit.map(|limit| MemoryRoom {
+            bytes: room,
+            is_exhausted: is_thrashing(seen.total, room, || self.major_fault_rate()),
+            oom_events: super::usage::own_oom_events(&self.hierarchy, &self.top),
+            used: pods,
+            limit,
+        }))
+    }
+
+    /// Under a limit that reclaim cannot meet, the kernel chooses a victim at once. Version 1 refuses such a limit.
+    pub fn invoke_oom_killer(&self, room: MemoryRoom) -> Result<(), Error> {
+        if self.version() != Version::V2 {
+            return Ok(());
+        }
+        tracing::warn!(
+            used = room.used,
+            "the Pods have used up the node's memory; invoking the OOM killer"
+        );
+        self.limit_memory(Some(room.used.saturating_sub(MIB)))?;
+        self.limit_memory(Some(room.limit))
     }
 
     /// Blocks for a second.

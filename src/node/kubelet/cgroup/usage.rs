@@ -132,6 +132,14 @@ fn table(path: &Path) -> BTreeMap<String, u64> {
         .collect()
 }
 
+/// How often a cgroup's own limit has invoked the OOM killer.
+pub(super) fn own_oom_events(hierarchy: &Hierarchy, path: &str) -> u64 {
+    let folder = hierarchy.directory("memory", path);
+    folder
+        .and_then(|folder| table(&folder.join("memory.events.local")).remove("oom"))
+        .unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -117,13 +117,18 @@ impl Server for ThisServer {
         }
     }
 
-    async fn problem(&self) -> Option<String> {
+    async fn problem(&self, excused: Option<&str>) -> Option<String> {
         let source = problems::source(&self.host.plane, self.client.clone());
         let list = source.problems().await;
         if !list.is_complete {
             return Some("the cluster's health is unknown".to_owned());
         }
-        let problem = list.problems.iter().find(|problem| !problem.silenced)?;
+        let excused =
+            excused.map(|node| sampan_diagnose::problems::check_key(node, sampan_check::REBOOT));
+        let problem = list
+            .problems
+            .iter()
+            .find(|problem| !problem.silenced && Some(&problem.key) != excused.as_ref())?;
         Some(format!("the cluster is not healthy ({})", problem.key))
     }
 

@@ -31,6 +31,7 @@ pub use sites::ProbeScope;
 
 /// The names of the checks that the list of problems refers to.
 pub const DISK_SPACE: &str = "disk space";
+pub const REBOOT: &str = "reboot";
 pub const MOUNTS: &str = "mounts";
 pub const INGRESS_PORTS: &str = "ingress ports";
 
@@ -132,7 +133,7 @@ pub fn running_since(settings: &Settings) -> Option<i64> {
 /// The warning of a node at which a reboot has stopped.
 pub fn failed_reboot(node: &Node) -> Option<Finding> {
     Some(Finding {
-        subject: "reboot",
+        subject: REBOOT,
         severity: Severity::Warning,
         message: annotation(&node.metadata, keys::REBOOT_FAILURE)?.to_owned(),
     })

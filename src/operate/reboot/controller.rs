@@ -37,8 +37,8 @@ pub trait Server: Send + Sync {
         &self,
     ) -> impl Future<Output = Result<Vec<EtcdVoter>, sampan_store::Error>> + Send;
 
-    /// Any of the cluster's problems.
-    fn problem(&self) -> impl Future<Output = Option<String>> + Send;
+    /// Any of the cluster's problems, apart from the reboot warning of the node `excused`.
+    fn problem(&self, excused: Option<&str>) -> impl Future<Output = Option<String>> + Send;
 
     /// Whether the node backs up or restores a volume.
     fn is_busy(&self, node: &Node) -> bool;
@@ -173,32 +173,46 @@ impl<S: Server> Controller<S> {
         let Some(opening) = window.next_opening(&now.to_zoned(local_zone())) else {
             return;
         };
+        window.count_missed(opening);
         if opening > now {
             return api.again_after(opening.duration_since(now).unsigned_abs());
         }
 
-        match self.unattended_run(window, all).await {
+        // The warning about missed openings must not hold up the next one. That of a failed run does.
+        let has_failed = plan.run.as_ref().is_some_and(|run| run.failure.is_some());
+        let excused = window
+            .missed
+            .as_ref()
+            .filter(|_| !has_failed)
+            .map(|missed| missed.node.as_str());
+        match self.unattended_run(window, all, excused).await {
             Ok(mut run) => {
                 run.unattended = true;
                 run.not_after = opening + window::LENGTH;
                 window.last_opening = Some(opening);
                 window.obstacle = None;
+                window.missed = None;
                 plan.run = Some(run);
             }
             Err(obstacle) => {
                 tracing::warn!("the reboot window waits, because {obstacle}");
-                window.obstacle = Some(obstacle.to_string());
+                window.hold_up(opening, self.server.name(), obstacle.to_string());
                 api.again_after(WINDOW_RETRY);
             }
         }
     }
 
-    async fn unattended_run(&self, window: &Window, all: &[Arc<Node>]) -> anyhow::Result<Run> {
+    async fn unattended_run(
+        &self,
+        window: &Window,
+        all: &[Arc<Node>],
+        excused: Option<&str>,
+    ) -> anyhow::Result<Run> {
         anyhow::ensure!(
             host::is_clock_synchronised(),
             "the leader's clock is not synchronised"
         );
-        if let Some(problem) = self.server.problem().await {
+        if let Some(problem) = self.server.problem(excused).await {
             anyhow::bail!(problem);
         }
         let members = self.server.members().await;

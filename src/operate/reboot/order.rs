@@ -8,6 +8,7 @@ use sampan_client::ObjectKey;
 use sampan_client::nodes::{self, annotation};
 use sampan_client::runtime::{Action, Plan, WriteMode};
 use sampan_types::keys;
+use sampan_types::reboot::window::Window;
 use sampan_types::reboot::{Order, RebootPlan, Step};
 use serde_json::{Value, json};
 
@@ -32,10 +33,13 @@ fn warning(plan: &RebootPlan, node: &str) -> Option<String> {
             "Repeat `sudo sampan node reboot`, or dismiss this with its --cancel",
         ),
     ];
-    failures.into_iter().find_map(|(failure, advice)| {
-        let failure = failure.filter(|failure| failure.node == node)?;
-        Some(format!("{failure}. {advice}"))
-    })
+    failures
+        .into_iter()
+        .find_map(|(failure, advice)| {
+            let failure = failure.filter(|failure| failure.node == node)?;
+            Some(format!("{failure}. {advice}"))
+        })
+        .or_else(|| missed_warning(plan.window.as_ref()?, node))
 }
 
 /// The merge patch that brings a Node in line with the plan, unless it is already.
@@ -86,4 +90,46 @@ pub(super) fn writes(stored: &RebootPlan, plan: &RebootPlan, nodes: &[Arc<Node>]
         }
     }
     writes
+}
+
+fn missed_warning(window: &Window, node: &str) -> Option<String> {
+    let missed = window
+        .missed
+        .as_ref()
+        .filter(|missed| missed.count >= 2 && missed.node == node)?;
+    Some(format!(
+        "the weekly reboot was missed {} times in a row, because {}. Fix that, or set the window again with `sudo sampan node reboot-window`",
+        missed.count,
+        window.obstacle.as_ref()?
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_second_missed_opening_is_a_warning_once_it_is_over() {
+        let week =
+            |number: i64| k8s_openapi::jiff::Timestamp::from_second(number * 7 * 86_400).unwrap();
+        let mut plan = RebootPlan::default();
+        for number in [1, 1, 2, 2] {
+            let window = plan.window.get_or_insert_default();
+            window.count_missed(week(number));
+            window.hold_up(week(number), "pi", "a disk is full".into());
+            assert_eq!(warning(&plan, "pi"), None);
+        }
+        plan.window.as_mut().unwrap().count_missed(week(3));
+        assert!(
+            warning(&plan, "pi")
+                .unwrap()
+                .contains("missed 2 times in a row, because a disk is full")
+        );
+        assert_eq!(warning(&plan, "other"), None);
+        assert_eq!(
+            json!(plan)["window"]["missed"],
+            json!({"count": 2, "pending": null, "node": "pi"})
+        );
+    }
 }

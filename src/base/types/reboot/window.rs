@@ -28,9 +28,43 @@ pub struct Window {
     pub obstacle: Option<String>,
     /// Keeps the window shut.
     pub failure: Option<Failure>,
+    /// The openings that an obstacle has held up since the last run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missed: Option<MissedOpenings>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MissedOpenings {
+    /// Those that are over.
+    pub count: u32,
+    /// One that is held up, and may still have its run.
+    pub pending: Option<Timestamp>,
+    /// The server that shows the warning.
+    pub node: String,
 }
 
 impl Window {
+    /// Records that the leader `node` cannot start the run of an opening.
+    pub fn hold_up(&mut self, opening: Timestamp, node: &str, obstacle: String) {
+        self.obstacle = Some(obstacle);
+        let missed = self.missed.get_or_insert_default();
+        missed.pending = Some(opening);
+        node.clone_into(&mut missed.node);
+    }
+
+    /// Counts an opening that was held up as missed, once a later one is `next`.
+    pub fn count_missed(&mut self, next: Timestamp) {
+        if let Some(missed) = &mut self.missed
+            && missed
+                .pending
+                .take_if(|pending| next.duration_since(*pending) > MIN_DISTANCE)
+                .is_some()
+        {
+            missed.count = missed.count.saturating_add(1);
+        }
+    }
+
     /// The first opening that is neither over nor used. The window is open if that is not in the future.
     pub fn next_opening(&self, now: &Zoned) -> Option<Timestamp> {
         let weekday = DAYS.iter().position(|day| *day == self.day)?;

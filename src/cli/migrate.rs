@@ -121,10 +121,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     }
     // The SSH session may go through one of k3s's Pods. Its end must not leave the machine with neither cluster.
     connection::block_on(async { Ok(signal(SignalKind::hangup()).map(drop)?) })?;
-    let switched = migration
-        .service
-        .stop(&mut say)
-        .and_then(|()| staged.commit());
+    let switched = connection::block_on(async { Ok(migration.service.stop(&mut say).await?) })
+        .and_then(|()| Ok(staged.commit()?));
     switched.with_context(|| {
         format!(
             "Sampan was not started; start k3s again with `{}`",

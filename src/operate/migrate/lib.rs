@@ -17,6 +17,7 @@ mod report;
 mod service;
 pub mod steps;
 mod stop;
+pub mod stop_signals;
 mod store;
 
 pub use error::Error;

@@ -13,8 +13,10 @@ use serde_json::Value;
 
 use crate::files::{entries, name_of, read_optional};
 use crate::options::Options;
+use crate::stop_signals::{self, StopSignals};
 use crate::{Error, Report, Service};
 
+const SOCKET: &str = "/run/k3s/containerd/containerd.sock";
 const KILLALL: &str = "k3s-killall.sh";
 /// A directory for each container of k3s's containerd.
 const TASKS: &str = "/run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io";
@@ -94,8 +96,13 @@ impl Service {
         Ok(())
     }
 
-    /// Containers get SIGTERM and time to end, since k3s's script kills them at once. It also removes k3s's links and firewall rules.
-    pub fn stop(&self, say: &mut dyn FnMut(String)) -> Result<(), Error> {
+    /// Containers get their stop signal and time to end, since k3s's script kills them at once. It also removes k3s's links and firewall rules.
+    pub async fn stop(&self, say: &mut dyn FnMut(String)) -> Result<(), Error> {
+        // k3s's containerd ends with the service.
+        let signals = tokio::time::timeout(GRACE_PERIOD, stop_signals::read(SOCKET.as_ref()))
+            .await
+            .ok()
+            .and_then(Result::ok);
         say(format!("stopping and disabling the service {}", self.name));
         for command in self.disable_commands() {
             capture(programs::command(&command).process_group(0))
@@ -103,9 +110,12 @@ impl Service {
         }
         let containers = containers(Path::new(TASKS))?;
         say(format!("stopping its containers ({})", containers.len()));
+        if signals.is_none() && !containers.is_empty() {
+            say("k3s's containerd did not name their stop signals, so they get SIGTERM".to_owned());
+        }
+        let signals = signals.unwrap_or_default();
         for container in containers.iter().filter(|one| one.is_running()) {
-            // It may have ended just now.
-            let _ = kill_process(container.pid, Signal::TERM);
+            container.ask_to_stop(&signals);
         }
         wait_for(&containers);
         // The script's exit code is that of its last iptables command, which fails on a host without IPv6.
@@ -134,6 +144,28 @@ struct Container {
 }
 
 impl Container {
+    fn ask_to_stop(&self, signals: &StopSignals) {
+        // The shell knows all names that an image may have, such as systemd's SIGRTMIN+3.
+        let send = |signal: &String| {
+            let mut kill = Command::new("sh");
+            kill.args([
+                "-c",
+                r#"kill "-$0" "$1""#,
+                signal.to_uppercase().trim_start_matches("SIG"),
+                &self.pid.as_raw_nonzero().to_string(),
+            ]);
+            capture(&mut kill).is_ok()
+        };
+        if !signals
+            .get(&self.id)
+            .filter(|signal| !signal.is_empty())
+            .is_some_and(send)
+        {
+            // It may have ended just now.
+            let _ = kill_process(self.pid, Signal::TERM);
+        }
+    }
+
     /// The pid may have been reused; a container's cgroup is named after it. A zombie has no command line.
     #[expect(
         clippy::disallowed_methods,
@@ -205,5 +237,27 @@ mod tests {
         );
         let found = containers(&tree.0).unwrap();
         assert!(matches!(&found[..], [one] if one.id == "0f0f-reused" && !one.is_running()));
+    }
+
+    #[test]
+    fn a_container_gets_the_stop_signal_of_its_image() {
+        use std::os::unix::process::ExitStatusExt as _;
+
+        for (signal, expected) in [
+            ("SIGUSR1", 10),
+            ("usr2", 12),
+            ("14", 14),
+            ("SIGRTMIN+3", 37),
+            ("", 15),
+            ("9; true", 15),
+        ] {
+            let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+            Container {
+                id: "db".into(),
+                pid: Pid::from_child(&child),
+            }
+            .ask_to_stop(&[("db".into(), signal.into())].into());
+            assert_eq!(child.wait().unwrap().signal(), Some(expected), "{signal}");
+        }
     }
 }

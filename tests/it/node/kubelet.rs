@@ -66,6 +66,7 @@ scenarios! {
         termination_messages => lifecycle::termination_messages,
         graceful_end => lifecycle::graceful_end,
         old_clients => lifecycle::old_clients,
+        stop_signal_of_image => lifecycle::stop_signal_of_image,
         deadline => lifecycle::deadline,
         liveness => probes::liveness,
         readiness => probes::readiness,

@@ -336,3 +336,36 @@ pub(super) fn old_clients(scene: &Scene<'_>) {
         .unwrap_err();
     scene.has("a bad resource version", &refusal, "(BadRequest)");
 }
+
+/// `sampan migrate` asks k3s's containerd in the same way.
+pub(super) fn stop_signal_of_image(scene: &Scene<'_>) {
+    let archive = scene.node.scratch.path().join("signal.tar");
+    crate::support::image::write_configured(
+        &archive,
+        &["sampan.test/signal:1"],
+        &[("StopSignal", "SIGINT".into())],
+        |_| {},
+    );
+    std::fs::rename(
+        archive,
+        scene.node.server.data_dir.join("agent/images/signal.tar"),
+    )
+    .unwrap();
+    scene.pod(
+        "db",
+        "containers: [{name: db, image: 'sampan.test/signal:1', imagePullPolicy: Never}]",
+    );
+    scene.ready("pod/db");
+
+    let socket = scene.node.containerd_socket();
+    let signals = tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(sampan_migrate::stop_signals::read(socket.as_ref()))
+        .unwrap();
+    let id = scene.field("pod/db", "{.status.containerStatuses[0].containerID}");
+    scene.is(
+        "the stop signal",
+        &signals[id.trim_start_matches("containerd://")],
+        "SIGINT",
+    );
+}

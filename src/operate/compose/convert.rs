@@ -25,6 +25,7 @@ mod storage;
 mod tests;
 mod traefik;
 mod volumes;
+mod vpn;
 mod workload;
 
 use std::collections::BTreeSet;
@@ -65,6 +66,7 @@ pub fn convert(
     for draft in &mut drafts {
         storage.add_volumes(draft);
         ports::publish(draft);
+        vpn::warn_of_firewall(&draft.group);
     }
     ports::check_conflicts(&drafts);
     placement::pin(&context, &mut drafts, &mut storage);

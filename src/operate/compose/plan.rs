@@ -134,6 +134,8 @@ pub struct ClusterFacts {
     pub has_address_pool: bool,
     /// Whether the built-in ingress is enabled.
     pub has_ingress: bool,
+    /// The CIDRs of Pods and of Services, if this user may read them.
+    pub address_ranges: Option<Vec<String>>,
     /// The `kubernetes.io/hostname` labels of the nodes with a public address, to which no published port may move.
     pub public_nodes: BTreeSet<String>,
     /// The home node's internal address, for `host-gateway`.

@@ -165,7 +165,11 @@ impl Session {
                 .to_owned()
         };
         let public = survey.nodes.iter().filter(|node| has_public_address(node));
+        let info = sampan_cluster::info::read(self.operator.client()).await;
         let cluster = ClusterFacts {
+            address_ranges: info
+                .ok()
+                .map(|info| [info.cluster_cidrs, info.service_cidrs].concat()),
             has_address_pool: survey.has_address_pool,
             has_ingress: classes
                 .iter()

@@ -141,3 +141,40 @@ fn a_network_that_another_project_made_internal_leads_nowhere() {
         object(&plan, "NetworkPolicy", "network-default")["spec"]["egress"][0]["to"].is_array()
     );
 }
+
+#[test]
+fn the_firewall_of_a_vpn_is_named_with_the_lines_that_it_lacks() {
+    let vpn = |image: &str, variables: &str| {
+        let mut case = Case::new(&format!(
+            "services:\n  vpn: {{image: {image}, cap_add: [NET_ADMIN], ports: ['8085:8080'], environment: [{variables}]}}\n"
+        ));
+        case.cluster().address_ranges = Some(vec!["10.8.0.0/16".into()]);
+        case
+    };
+    let plain = vpn("qmcgaw/gluetun", "");
+    plain.assert_warned("add `FIREWALL_INPUT_PORTS=8080`");
+    plain.assert_warned("add `FIREWALL_OUTBOUND_SUBNETS=10.8.0.0/16`");
+    assert!(
+        plain
+            .plan()
+            .objects()
+            .all(|object| !object.to_string().contains("FIREWALL"))
+    );
+    vpn("qmcgaw/gluetun", "FIREWALL_OUTBOUND_SUBNETS=192.168.1.0/24")
+        .assert_warned("append `,10.8.0.0/16`");
+    vpn("binhex/arch-delugevpn", "").assert_warned("if this VPN has a firewall");
+
+    let open = vpn(
+        "qmcgaw/gluetun",
+        "FIREWALL_INPUT_PORTS=8080, FIREWALL_OUTBOUND_SUBNETS=10.8.0.0/16",
+    );
+    for quiet in [open, vpn("pihole/pihole", "")] {
+        assert!(
+            quiet
+                .plan()
+                .warnings
+                .iter()
+                .all(|warning| !warning.message.contains("firewall"))
+        );
+    }
+}

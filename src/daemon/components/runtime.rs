@@ -149,6 +149,7 @@ async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
     let mut settings = settings(&node.settings);
     if uses_standard_cni_directories(node)? {
         (settings.cni_bin, settings.cni_conf) = (CNI_BIN.into(), CNI_CONF.into());
+        settings.has_standard_netns_dir = true;
     }
     if settings.endpoint.is_none() {
         record_directories(&node.journal, &settings.state_dir())?;

@@ -199,6 +199,12 @@ pub(super) fn inspect_locations(
         is_ours && process.is_named("containerd-shim")
     };
     let states: Vec<&Path> = places.iter().map(|place| &*place.state).collect();
+    let namespaces = Vec::from_iter(
+        states
+            .iter()
+            .flat_map(|state| Shims::new(state).shared_network_namespaces()),
+    );
+    let results = namespaces.iter().flat_map(|path| network_results(path));
     let leftovers = |state: &&Path| [shim_sockets(state), network_results(state)].concat();
     let pinned = states.iter().flat_map(|state| Shims::new(state).pinned());
     let cgroups = places.iter().flat_map(|place| &place.cgroups);
@@ -212,8 +218,16 @@ pub(super) fn inspect_locations(
             .collect(),
         shims: processes::all().into_iter().filter(is_shim).collect(),
         cgroups: cgroups.filter(|path| path.exists()).cloned().collect(),
-        mounts: pinned.chain(mounts_below(mount_table, &states)).collect(),
-        leftovers: states.iter().flat_map(leftovers).collect(),
+        mounts: pinned
+            .chain(namespaces.clone())
+            .chain(mounts_below(mount_table, &states))
+            .collect(),
+        leftovers: states
+            .iter()
+            .flat_map(leftovers)
+            .chain(results)
+            .chain(namespaces.clone())
+            .collect(),
         journal,
         data: false,
         volumes: Vec::new(),
@@ -262,7 +276,7 @@ fn shim_sockets(state: &Path) -> Vec<PathBuf> {
     sockets.into_iter().filter(|path| path.exists()).collect()
 }
 
-/// The cached CNI results of our sandboxes, recognised by the state directory that they mention.
+/// The cached CNI results of our sandboxes, recognised by the state directory or the namespace that they mention.
 #[expect(
     clippy::disallowed_methods,
     reason = "a result that is missed only stays"

@@ -14,6 +14,7 @@ pub struct ContainerdConfig {
     pub opt: PathBuf,
     pub cni_bin: PathBuf,
     pub cni_conf: PathBuf,
+    pub has_standard_netns_dir: bool,
     /// `certs.d`, with one directory of mirrors and certificates per registry.
     pub registry: PathBuf,
     pub sandbox_image: String,
@@ -98,7 +99,10 @@ fn render_cri(toml: &mut Toml, config: &ContainerdConfig) {
     toml.flag("enable_cdi", true);
     toml.flag("restrict_oom_score_adj", !config.may_lower_oom_score);
     toml.flag("tolerate_missing_hugetlb_controller", true);
-    toml.flag("netns_mounts_under_state_dir", true);
+    toml.flag(
+        "netns_mounts_under_state_dir",
+        !config.has_standard_netns_dir,
+    );
     toml.number("max_concurrent_downloads", config.max_concurrent_downloads);
     toml.line("# Seconds between collections of snapshot disk usage.");
     toml.number("stats_collect_period", 60);
@@ -202,6 +206,7 @@ mod tests {
             socket: "/run/s/c.sock".into(),
             opt: "/d/opt".into(),
             cni_bin: "/d/cni/bin".into(),
+            has_standard_netns_dir: false,
             cni_conf: "/d/cni/\"conf\"".into(),
             registry: "/d/certs.d".into(),
             sandbox_image: "localhost/pause:1".to_owned(),

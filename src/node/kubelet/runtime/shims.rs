@@ -103,6 +103,25 @@ impl Shims {
             .collect()
     }
 
+    /// The network namespaces of the sandboxes that are in the directory which all runtimes share.
+    pub fn shared_network_namespaces(&self) -> Vec<PathBuf> {
+        let of_bundle = |bundle: PathBuf| {
+            let spec = read_json(&bundle.join("config.json"));
+            let mut namespaces = spec["linux"]["namespaces"].as_array()?.iter();
+            namespaces
+                .find_map(|one| {
+                    one["path"]
+                        .as_str()
+                        .filter(|path| path.starts_with("/var/run/netns/cni-"))
+                })
+                .map(PathBuf::from)
+        };
+        self.entries(BUNDLES)
+            .filter_map(of_bundle)
+            .filter(|path| path.exists())
+            .collect()
+    }
+
     /// Whether any container or sandbox may be running.
     pub(super) fn has_bundles(&self) -> bool {
         self.entries(BUNDLES).next().is_some()

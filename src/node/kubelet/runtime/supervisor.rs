@@ -42,6 +42,8 @@ pub struct RuntimeSettings {
     /// Where our CNI plugins and their configuration are, for our own containerd.
     pub cni_bin: PathBuf,
     pub cni_conf: PathBuf,
+    /// Mounts Pods' network namespaces in `/var/run/netns`, where the agents of Cilium and Istio look for them.
+    pub has_standard_netns_dir: bool,
     /// `--container-runtime-endpoint`: use this socket and start nothing.
     pub endpoint: Option<PathBuf>,
     /// `--pause-image`: pulled or imported instead of the built-in image.
@@ -62,6 +64,7 @@ impl RuntimeSettings {
             agent_dir,
             cni_bin,
             cni_conf,
+            has_standard_netns_dir: false,
             endpoint: None,
             pause_image: None,
             registries: None,
@@ -261,6 +264,7 @@ async fn supervise_loop(
         // Subscribers of `up` report the failure to the user.
         tokio::select! {
             () = shutdown.wait() => {
+                super::trial::ended().await;
                 if plan.is_idle().await {
                     process.stop().await;
                 }
@@ -347,6 +351,7 @@ impl ContainerdLauncher {
             opt: home.join("opt"),
             cni_bin: settings.cni_bin.clone(),
             cni_conf: settings.cni_conf.clone(),
+            has_standard_netns_dir: settings.has_standard_netns_dir,
             registry,
             sandbox_image: pause_image.to_owned(),
             snapshotter: snapshotter.to_owned(),

@@ -270,6 +270,9 @@ main() {
     aarch64 | arm64) arch=arm64 ;;
     *) arch='' ;;
     esac
+    # 32-bit Raspberry Pi OS boots a 64-bit kernel.
+    [ -z "$arch" ] || [ "$(getconf LONG_BIT 2>/dev/null)" != 32 ] ||
+        say "warning: this is a 32-bit system on a 64-bit kernel, whose containerd may pull the wrong images; use the 64-bit edition" >&2
     here='' staged=''
     # When the script is piped, $0 is the shell.
     case ${0##*/} in *.sh) here=$(cd "$(dirname "$0")" && pwd) ;; esac

@@ -117,6 +117,8 @@ fn ensure(
             command
                 .args(packages)
                 .env("LC_ALL", "C")
+                // Ubuntu's needrestart would restart the service that runs this.
+                .env("NEEDRESTART_SUSPEND", "1")
                 .env("DEBIAN_FRONTEND", "noninteractive"),
         )
     };
@@ -138,7 +140,8 @@ fn ensure(
             return Err(Error::PackageConflict { packages, removed });
         }
     }
-    when_free(|| run(manager.install, &missing), report).map_err(failed)?;
+    when_free(|| run(manager.install, &missing), report)
+        .map_err(|output| failed(output + hint(manager.name)))?;
     Ok(missing)
 }
 
@@ -161,5 +164,16 @@ fn when_free(run: impl Fn() -> Result<String, String>, report: Report) -> Result
             is_reported = true;
         }
         std::thread::sleep(BUSY_INTERVAL);
+    }
+}
+
+/// The usual cause of a failure. Adding a repository or upgrading the system is the owner's decision.
+fn hint(manager: &str) -> &'static str {
+    match manager {
+        "dnf" => {
+            " (on Rocky Linux and AlmaLinux, containerd.io is in Docker's repository, and restic is in EPEL)"
+        }
+        "pacman" => " (if the package database is outdated, run pacman -Syu first)",
+        _ => "",
     }
 }

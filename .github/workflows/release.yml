@@ -89,6 +89,7 @@ jobs:
           unset SECRET_KEY
           packaging/release --out release --compression 9 "${sign[@]}" \
             --url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME" \
+            --latest-url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/latest/download" \
             --binary amd64=built/amd64/sampan --binary arm64=built/arm64/sampan
       - name: Publish
         env:

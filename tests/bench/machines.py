@@ -1,6 +1,7 @@
 """A node of Sampan or of upstream Kubernetes on a machine of its own: its own processes, mounts, network without a way out,
 control groups, and an ext4 disk as /var. Needs root, cgroup v1 and a loop device.
 """
+import contextlib
 import ctypes
 import glob
 import hashlib
@@ -18,6 +19,7 @@ import ssl
 import subprocess
 import sys
 import tarfile
+import tempfile
 import threading
 import time
 import uuid
@@ -195,12 +197,13 @@ class Machine:
 
 class Sampan(Machine):
     name, executable = "sampan", None
+    options = ""
 
     def install(self):
         sh(f"install -D -t {self.disk}/lib/sampan/agent/images {self.work}/web.tar")
 
     def start(self, first):
-        self.daemon(f"{self.executable} server --kube-apiserver-arg=token-auth-file={self.work}/tokens.csv")
+        self.daemon(f"{self.executable} server {self.options} --kube-apiserver-arg=token-auth-file={self.work}/tokens.csv")
 
 
 class Upstream(Machine):
@@ -274,3 +277,26 @@ def isolate():
         os.execvp("unshare", ["unshare", "--net", "--mount", sys.executable, *sys.argv])
     for number in (signal.SIGALRM, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit("out of time" if number == signal.SIGALRM else "stopped"))
+
+
+@contextlib.contextmanager
+def one_machine(executable, options):
+    """A machine on which Sampan is yet to be started, for ten minutes."""
+    isolate()
+    signal.alarm(600)
+    with tempfile.TemporaryDirectory(prefix="machine.") as work:
+        prepare(Path(work))
+        machine = Sampan(Path(work))
+        machine.executable, machine.options = os.path.realpath(executable), options
+        try:
+            machine.install()
+            machine.power_on()
+            yield machine
+        finally:
+            machine.discard()
+
+
+def expect(claim, test):
+    print(claim, end=": ", flush=True)
+    until(lambda: test() or time.sleep(0.5))
+    print("ok", flush=True)

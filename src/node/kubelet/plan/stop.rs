@@ -110,7 +110,8 @@ fn stop_containers(observed: &Observed<'_>, plan: &mut Plan) -> bool {
         .runtime
         .live()
         .partition(|i| sidecar_index(observed.pod, &i.name).is_some());
-    let turn: Vec<&ContainerRun> = if others.is_empty() {
+    // A container that is being started may run already, and need its sidecars.
+    let turn: Vec<&ContainerRun> = if others.is_empty() && observed.busy.starting.is_empty() {
         sidecars
             .into_iter()
             .max_by_key(|i| sidecar_index(observed.pod, &i.name))

@@ -307,3 +307,14 @@ fn resources_change_in_place_or_by_restart() {
         serde_json::from_value(policy).unwrap();
     assert_eq!(world.actions(), "kill a in 2s");
 }
+
+#[test]
+fn a_sidecar_outlives_a_container_that_is_just_starting() {
+    let mut world = with_init()
+        .with_sandbox()
+        .run("i", Exited, 0)
+        .run("side", Running, 0)
+        .deleted(30);
+    world.busy.starting = ["a".to_owned()].into();
+    assert_eq!(world.actions(), "cancel start");
+}

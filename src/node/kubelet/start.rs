@@ -27,6 +27,7 @@ use crate::updates::{self, RunKind};
 use crate::user_namespaces::{self, IdRange};
 use crate::volumes::{MountedVolumes, deadline};
 use crate::worker::disk::PodFileLock;
+use crate::worker::jobs::{JobContext, KillRequest};
 use crate::{docker, env_file, hooks, host_devices, hosts, mounts, resolv, strays, text};
 
 /// Why a container did not start.
@@ -527,17 +528,27 @@ impl StartSequence {
         tracing::info!(pod = %pod::describe(&self.pod), container = %container.name, %message, "a postStart hook failed");
         let words = "PostStartHook failed".to_owned();
         self.note(container, true, "FailedPostStartHook", words);
-        self.note(
-            container,
-            false,
-            "Killing",
-            "FailedPostStartHook".to_owned(),
-        );
-        let grace = crate::plan::termination_grace(&self.pod);
-        let stop = stop_container(&self.context, id, grace).await;
-        if let Err(error) = stop {
-            tracing::warn!(%error, container = %container.name, "failed to stop a container after its hook failed");
-        }
+        // A preStop hook needs the address, which the API does not have yet.
+        let mut pod = Arc::clone(&self.pod);
+        Arc::make_mut(&mut pod)
+            .status
+            .get_or_insert_default()
+            .pod_ip = Some(pod_ip);
+        let job = JobContext {
+            context: Arc::clone(&self.context),
+            pod,
+            dirs: self.dirs.clone(),
+            disk: Arc::clone(&self.disk),
+        };
+        Box::pin(job.kill(KillRequest {
+            id: id.to_owned(),
+            name: container.name.clone(),
+            message: "FailedPostStartHook".to_owned(),
+            grace: crate::plan::termination_grace(&self.pod),
+            is_under_way: false,
+            failures: 0,
+        }))
+        .await;
         Err(ContainerStartError {
             reason: "PostStartHookError".to_owned(),
             message,

@@ -67,6 +67,7 @@ scenarios! {
         graceful_end => lifecycle::graceful_end,
         old_clients => lifecycle::old_clients,
         stop_signal_of_image => lifecycle::stop_signal_of_image,
+        failed_post_start => lifecycle::failed_post_start,
         deadline => lifecycle::deadline,
         liveness => probes::liveness,
         readiness => probes::readiness,

@@ -369,3 +369,20 @@ pub(super) fn stop_signal_of_image(scene: &Scene<'_>) {
         "SIGINT",
     );
 }
+
+pub(super) fn failed_post_start(scene: &Scene<'_>) {
+    let hooks = ", lifecycle: {postStart: {exec: {command: ['false']}}, preStop: {exec: {command: [sh, -c, 'echo -n flushed >/dev/termination-log']}}}";
+    scene.pod(
+        "app",
+        &format!(
+            "restartPolicy: Never, terminationGracePeriodSeconds: 60, {}",
+            main_container(FOREVER, hooks)
+        ),
+    );
+    scene.event("app", "Killing", "FailedPostStartHook");
+    scene.until_is(
+        "pod/app",
+        "{.status.containerStatuses[0].state.terminated.message}",
+        "flushed",
+    );
+}

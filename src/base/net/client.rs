@@ -115,8 +115,11 @@ impl HttpClient {
             .map_or_else(|| Uri::from_static("/"), |path| Uri::from(path.clone()));
         *request.uri_mut() = path;
         let stream = self.connector.open(&place, true).await?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream.io)).await?;
+        // Go sends `Host`, not `host`, and the simplest health endpoints know only that.
+        let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
+            .title_case_headers(true)
+            .handshake(TokioIo::new(stream.io))
+            .await?;
         task::spawn_plain(async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "upgraded connection closed");

@@ -488,7 +488,9 @@ mod tests {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = [0; 4096];
                 let _length = stream.read(&mut request).await.unwrap();
-                let head = if request.starts_with(b"GET /app/ ") {
+                let head = if !String::from_utf8_lossy(&request).contains("\r\nHost: ") {
+                    "400 Bad Request"
+                } else if request.starts_with(b"GET /app/ ") {
                     "302 Found\r\nLocation: down"
                 } else {
                     "503 Down"

@@ -7,6 +7,7 @@ mod tests;
 use std::time::Duration;
 
 use sampan_util::{Backoff, Clock, Shutdown};
+use tokio::time::{Instant, timeout};
 
 use crate::runtime::execute::Executor;
 use crate::runtime::views::MAX_WAIT;
@@ -19,7 +20,16 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_s
 /// A node goes on after this long without its own write, because its link may have dropped.
 const SHORT_WAIT: Duration = Duration::from_secs(2);
 
+/// Changes that follow each other within this time are a burst.
+const BURST_GAP: Duration = Duration::from_millis(25);
+/// One change often comes as two events, so this many reconciles in a row are never delayed.
+const PROMPT_RECONCILES: u32 = 2;
+const MAX_BURST_DELAY: Duration = Duration::from_millis(250);
+
 pub trait Reconcile: Send {
+    /// Whether a reconcile costs so much that a burst of changes should share one.
+    const IS_BATCHED: bool = false;
+
     /// An error is retried with back-off.
     fn reconcile(&mut self, api: &Reconciler) -> impl Future<Output = Result<(), Error>> + Send;
 }
@@ -121,14 +131,38 @@ impl Reconciler {
         self.queue.add_after((), delay);
     }
 
+    /// The caller holds the queue's key before and after.
+    async fn wait_for_end_of_burst(&self) {
+        let began = Instant::now();
+        while began.elapsed() < MAX_BURST_DELAY {
+            self.queue.done(&());
+            if timeout(BURST_GAP, self.queue.next()).await.is_err() {
+                self.queue.add(());
+                self.queue.next().await;
+                return;
+            }
+        }
+    }
+
     /// Returns at shutdown.
-    pub async fn run(&self, name: &'static str, controller: &mut impl Reconcile) {
+    pub async fn run<C: Reconcile>(&self, name: &'static str, controller: &mut C) {
         let work = async {
             self.queue.add(());
+            let mut last_end = Instant::now();
+            let mut in_a_row = 0_u32;
             while self.queue.next().await.is_some() {
+                in_a_row = if last_end.elapsed() < BURST_GAP {
+                    in_a_row.saturating_add(1)
+                } else {
+                    1
+                };
+                if C::IS_BATCHED && in_a_row > PROMPT_RECONCILES {
+                    self.wait_for_end_of_burst().await;
+                }
                 let result = controller.reconcile(self).await.map(|()| None);
                 runtime::requeue(name, &self.queue, &(), &result, runtime::QUIET_FAILURES);
                 self.queue.done(&());
+                last_end = Instant::now();
             }
         };
         tokio::select! {

@@ -91,6 +91,8 @@ struct Controller {
 }
 
 impl Reconcile for Controller {
+    const IS_BATCHED: bool = true;
+
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
         let has_pool = self.balancer == LoadBalancer::Pool;
         let has_addresses = match self.balancer {

@@ -95,6 +95,8 @@ struct NodeController {
 }
 
 impl Reconcile for NodeController {
+    const IS_BATCHED: bool = true;
+
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
         let mut snapshot = match self.watches.load(api).await {
             LoadResult::Waiting => return Ok(()),

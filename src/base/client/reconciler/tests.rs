@@ -75,3 +75,28 @@ async fn a_lost_link_delays_once_and_only_for_a_write_that_the_cache_would_show(
         assert_eq!(began.elapsed(), SHORT_WAIT);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_shares_a_reconcile_and_a_single_change_does_not_wait() {
+    struct Times(Instant, Vec<u128>);
+    impl Reconcile for Times {
+        const IS_BATCHED: bool = true;
+        async fn reconcile(&mut self, _: &Reconciler) -> Result<(), Error> {
+            self.1.push(self.0.elapsed().as_millis());
+            Ok(())
+        }
+    }
+
+    let api = Reconciler::new(FakeServer::new().client(), Shutdown::new());
+    let began = Instant::now();
+    let changes = async {
+        for millis in (1000..=1200).step_by(5).chain([2000, 3000]) {
+            tokio::time::sleep_until(began + Duration::from_millis(millis)).await;
+            api.waker()();
+        }
+        api.stop.trigger();
+    };
+    let mut times = Times(began, Vec::new());
+    tokio::join!(api.run("test", &mut times), changes);
+    assert_eq!(times.1, [0, 1000, 1005, 1225, 2000]);
+}

@@ -122,6 +122,8 @@ pub(crate) async fn run(cluster: &Cluster) {
     loop {
         if live_nodes(cluster).len() < 2 {
             changed.notified().await;
+            // Counting decodes every Node, so joins that come together share one count.
+            sleep(SETTLE / 10).await;
             continue;
         }
         sleep(SETTLE).await;

@@ -13,12 +13,14 @@ use sampan_client::Lister;
 use sampan_client::site::{self, LocalNodes, Relation};
 use sampan_net::liveness::ProbeResponse;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::observe::PendingChanges;
 use super::unreachable::{kubelet_socket, pod_socket, responds};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// A listing decodes every Node. The next waits this many times its duration, so that joins share one.
+const LISTING_PAUSE_FACTOR: u32 = 20;
 
 pub(super) struct SiteMonitor {
     pub(super) own_node: String,
@@ -35,6 +37,7 @@ impl SiteMonitor {
         let cut_off = self.on_cut_off();
         let mut neighbours = self.neighbours();
         let mut silent = BTreeSet::new();
+        let mut next_listing = Instant::now();
         loop {
             self.publish(&neighbours, &silent);
             let targets = self.targets(&neighbours);
@@ -49,7 +52,11 @@ impl SiteMonitor {
             self.publish(&neighbours, &silent);
 
             tokio::select! {
-                () = moved.notified() => neighbours = self.neighbours(),
+                () = async { sleep_until(next_listing).await; moved.notified().await } => {
+                    let began = Instant::now();
+                    neighbours = self.neighbours();
+                    next_listing = began + began.elapsed() * LISTING_PAUSE_FACTOR;
+                }
                 () = cut_off.notified(), if !has_targets && !neighbours.is_empty() => {}
                 () = sleep(ROUND_INTERVAL), if has_targets => {}
             }

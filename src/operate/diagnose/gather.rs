@@ -12,6 +12,7 @@ use sampan_client::{Client, Error, HttpsTransport};
 use sampan_net::TcpDialer;
 use sampan_util::task;
 use serde_json::Value;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::discovery::{self, ApiResource};
@@ -324,7 +325,14 @@ pub(crate) async fn gather<T, F: Future<Output = Fact>>(
         let began = Instant::now();
         let (is_broken, result, pending) = {
             let pending = Pending::default();
-            let (is_broken, result) = evaluate(&facts, &pending);
+            let objects = facts
+                .responses
+                .values()
+                .flatten()
+                .map(|fact| fact.list("items").len())
+                .sum();
+            let (is_broken, result) =
+                without_blocking_others(objects, || evaluate(&facts, &pending));
             (is_broken, result, pending.into_inner())
         };
         if pending.is_empty() {
@@ -371,4 +379,16 @@ pub(crate) async fn gather<T, F: Future<Output = Fact>>(
             }
         }
     }
+}
+
+/// Hands this thread's other tasks, such as a server's requests, to another thread while `work` reads many objects.
+pub(crate) fn without_blocking_others<T>(objects: usize, work: impl FnOnce() -> T) -> T {
+    /// Fewer take a few milliseconds, which is not worth the memory of another thread.
+    const MANY_OBJECTS: usize = 250;
+
+    if objects < MANY_OBJECTS || Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
+    {
+        return work();
+    }
+    tokio::task::block_in_place(work)
 }

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::facts::{Fact, Failure, Query};
+use crate::gather::without_blocking_others;
 use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::problems::{ProblemList, Severity};
@@ -79,7 +80,9 @@ impl InProcess {
             Response::Objects(kind, list) => (kind, list),
         };
         let items = list.items.iter().map(|item| decode(kind, item));
-        let mut items = items.collect::<Result<Vec<Value>, Failure>>()?;
+        let mut items = without_blocking_others(items.len(), || {
+            items.collect::<Result<Vec<Value>, Failure>>()
+        })?;
         items.iter_mut().for_each(|item| (self.redact)(kind, item));
         if matches!(query, Query::Get(..)) {
             return Ok(items.pop().unwrap_or_default());

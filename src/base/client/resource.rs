@@ -10,8 +10,8 @@ use k8s_openapi::api::{
 };
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize as _, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::decode;
@@ -40,6 +40,20 @@ pub trait Resource:
     /// Like `serde_json::from_slice`, which would compile a second decoder for the kind.
     fn from_bytes(bytes: &[u8]) -> serde_json::Result<Self> {
         Self::from_json(str::from_utf8(bytes).map_err(serde::de::Error::custom)?)
+    }
+
+    /// For `deserialize_with` on a field, which would otherwise get a decoder of its own.
+    fn from_field<'de, D: Deserializer<'de>>(field: D) -> Result<Self, D::Error> {
+        Self::from_tree(&Value::deserialize(field)?).map_err(serde::de::Error::custom)
+    }
+
+    /// Like [`Self::from_field`], for a list.
+    fn from_list_field<'de, D: Deserializer<'de>>(field: D) -> Result<Vec<Self>, D::Error> {
+        let trees = Vec::<Value>::deserialize(field)?;
+        trees
+            .iter()
+            .map(|tree| Self::from_tree(tree).map_err(serde::de::Error::custom))
+            .collect()
     }
 
     fn to_json(&self) -> serde_json::Result<Value> {

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{
     Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::Resource as _;
 use sampan_client::nodes::{self, annotation, is_ready};
 use sampan_client::{ObjectKey, pod};
 use sampan_kubelet::dirs::PodDirs;
@@ -164,8 +165,8 @@ impl Reader {
         }});
         Ok(Self {
             volume,
-            claim: serde_json::from_value(claim)?,
-            pod: serde_json::from_value(pod)?,
+            claim: PersistentVolumeClaim::from_tree(&claim)?,
+            pod: Pod::from_tree(&pod)?,
         })
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use sampan_client::Resource as _;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, DeleteOptions, Error, ObjectKey, Patch, Recorder, optional, pod};
 use sampan_replication::protocol::State;
@@ -91,7 +92,7 @@ pub(super) async fn volume(
             };
             let name = &volume.spec.persistent_volume;
             let local = persistent_volume(name, claim, class, node, "".as_ref());
-            let mut persistent: PersistentVolume = serde_json::from_value(local)
+            let mut persistent = PersistentVolume::from_tree(&local)
                 .map_err(|error| Error::Malformed(error.to_string()))?;
             refer(&mut persistent, volume);
             client.create(&persistent).await?;

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::rbac::v1::Role;
 use parking_lot::{Mutex, MutexGuard};
 use sampan_api::text::member;
+use sampan_client::Resource as _;
 use sampan_client::{EventKind, WatchEvent, site};
 use sampan_cri::import::oci;
 use sampan_ingress::node_view::{self, Reducer};
@@ -325,9 +326,7 @@ impl OfflineStore {
     /// The Roles also name the Secrets that only the nodes on the LAN may hold.
     fn prune_for_remote_node(&self) -> Result<(), disk::Error> {
         let nodes = self.objects_of(is_of_own_node)?;
-        let mut nodes = nodes
-            .iter()
-            .flat_map(|bytes| serde_json::from_slice::<Node>(bytes));
+        let mut nodes = nodes.iter().flat_map(|bytes| Node::from_bytes(bytes));
         let Some(node) = nodes.find(site::is_remote) else {
             return Ok(());
         };

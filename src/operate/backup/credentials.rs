@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use sampan_client::Resource as _;
 use sampan_client::node_trust::{self, NodeTrust};
 use sampan_pki::JoinToken;
 use sampan_pki::files::{PRIVATE, write_atomic};
@@ -58,7 +59,7 @@ impl Credentials {
             {
                 found.secrets.insert(key.to_string());
             } else if let Some(name) = key.strip_prefix(NODES)
-                && let Ok(node) = serde_json::from_slice::<Node>(&value)
+                && let Ok(node) = Node::from_bytes(&value)
             {
                 found.node_uids.insert(name.to_owned(), node.metadata.uid);
             }

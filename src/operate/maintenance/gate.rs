@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Pod;
+use sampan_client::Resource as _;
 use sampan_client::{Client, DeleteOptions, HttpsTransport, ListParams};
 use sampan_cluster::info;
 use sampan_config::Settings;
@@ -183,7 +184,7 @@ impl Gate<'_> {
         }
         let metadata = json!({"name": format!("sampan-health-gate-{id}"), "namespace": NAMESPACE, "labels": {HEALTH_GATE: node}});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
-        Ok(serde_json::from_value(pod)?)
+        Ok(Pod::from_tree(&pod)?)
     }
 }
 

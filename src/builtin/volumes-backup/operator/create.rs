@@ -3,6 +3,7 @@
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use sampan_client::Resource as _;
 use sampan_client::client::target_of;
 use sampan_client::{ObjectKey, Patch};
 use sampan_types::keys;
@@ -220,7 +221,7 @@ impl Operator {
             || (new.class.provisioner == keys::REPLICATED_PROVISIONER
                 && source.snapshot().is_some())
         {
-            let mut persistent = serde_json::from_value(new.manifest(""))?;
+            let mut persistent = PersistentVolume::from_tree(&new.manifest(""))?;
             let mut spec = spec_for(&Volume::of(&persistent).context("the claim has no name")?);
             let recorded = replicated::parse_size(&origin.capacity).unwrap_or(0);
             spec.bytes = spec.bytes.max(recorded);

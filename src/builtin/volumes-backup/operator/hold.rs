@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::Resource as _;
 use sampan_client::objects::controller_of;
 use sampan_client::pod::{self, node_of};
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, Waiter, optional};
@@ -40,7 +41,9 @@ struct Record {
     namespace: String,
     claims: Vec<String>,
     had_pods: bool,
+    #[serde(deserialize_with = "Pod::from_list_field")]
     bare_pods: Vec<Pod>,
+    #[serde(deserialize_with = "PersistentVolume::from_list_field")]
     replacements: Vec<PersistentVolume>,
     /// Some data has been replaced, so Pods must not start before the rest is.
     is_committed: bool,
@@ -96,7 +99,7 @@ impl Hold {
         for bare in all.filter(|bare| pod::namespace(bare) == self.record.namespace) {
             let mut object = json!(bare);
             plan.revert(&mut object);
-            *bare = serde_json::from_value(object)?;
+            *bare = Pod::from_tree(&object)?;
         }
         self.record.undo = Some(plan.clone());
         Ok(())

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Limited};
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use sampan_client::Error;
+use sampan_client::Resource as _;
 use sampan_cri::import::reference::{canonical, repository};
 use sampan_cri::import::{Image, Manifest, oci};
 use sampan_net::Body;
@@ -258,6 +259,7 @@ pub fn is_digest_of(reference: &str, image: &str) -> bool {
 #[serde(rename_all = "camelCase")]
 pub struct StandbyRequest {
     /// Only its name and namespace.
+    #[serde(deserialize_with = "Pod::from_field")]
     pub pod: Pod,
     pub version: ImageVersion,
     pub size: u64,

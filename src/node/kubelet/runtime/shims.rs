@@ -15,7 +15,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
 
 use crate::strays;
-use crate::volumes::mount::is_mount_point;
+use crate::volumes::mount::is_local_mount_point;
 
 /// In the state directory: the OCI bundle of each running container, by ID.
 const BUNDLES: &str = "io.containerd.runtime.v2.task/k8s.io";
@@ -71,7 +71,7 @@ impl Shims {
             fs::create_dir_all(self.state.join(PINS))?;
             std::os::unix::fs::symlink(socket, link)?;
         }
-        if !is_mount_point(socket)? {
+        if !is_local_mount_point(socket)? {
             rustix::mount::mount_bind(socket, socket)?;
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Mounts below the agent's directory.
 
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change,
     mount_remount, unmount,
@@ -16,9 +17,23 @@ pub fn is_mount_point(path: &Path) -> io::Result<bool> {
     Ok(mountinfo::read()?.iter().any(|row| row.mount_point == path))
 }
 
+/// Like [`is_mount_point`], for a path that cannot hang. It spares the mount table, which grows with every Pod.
+pub(crate) fn is_local_mount_point(path: &Path) -> io::Result<bool> {
+    match statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty()) {
+        Ok(found)
+            if found
+                .stx_attributes_mask
+                .contains(StatxAttributes::MOUNT_ROOT) =>
+        {
+            Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        }
+        _ => is_mount_point(path),
+    }
+}
+
 /// Mounts a tmpfs, unless `path` is already a mount point. Its root belongs to `group`.
 pub fn tmpfs(path: &Path, limit: Option<i64>, group: Option<u32>) -> io::Result<()> {
-    if is_mount_point(path)? {
+    if is_local_mount_point(path)? {
         return Ok(());
     }
     let mut options = match group {

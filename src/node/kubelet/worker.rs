@@ -539,7 +539,10 @@ impl Worker {
         let Some(patch) = self.status_patch(plan) else {
             return;
         };
-        if let Some(delay) = self.report_delay(plan) {
+        if let Some(delay) = self
+            .first_report_delay(plan)
+            .or_else(|| self.report_delay(plan))
+        {
             self.wake_after(delay);
             return;
         }
@@ -547,6 +550,16 @@ impl Worker {
         let failures = self.memory.report_failures;
         let job = self.scope().report(patch, failures);
         self.jobs.spawn(task::boxed(job));
+    }
+
+    /// The first status of a new Pod waits briefly for its address, which saves a synced write.
+    fn first_report_delay(&self, plan: &Plan) -> Option<Duration> {
+        const MAX_DELAY: Duration = Duration::from_secs(1);
+
+        let is_new = self.memory.reported["startTime"].is_null()
+            && plan.status.pod_ip.is_none()
+            && plan.stop.is_none();
+        MAX_DELAY.checked_sub(self.first_seen.filter(|_| is_new)?.elapsed())
     }
 
     /// How long a metered node may still hold back the status of a Pod in a crash loop.

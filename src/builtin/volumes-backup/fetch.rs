@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use k8s_openapi::jiff::Timestamp;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use sampan_pki::files::{create_private_dir, write_atomic};
 use sampan_util::disk;
 use sampan_util::file_system::can_rename;
@@ -27,7 +29,7 @@ use crate::repository::control::{Control, Reserve};
 use crate::repository::restic::{self, Call, Restic};
 use crate::repository::snapshot::Snapshot;
 use crate::static_volume::excludes::Excludes;
-use crate::static_volume::kept_directories;
+use crate::static_volume::{children, kept_directories};
 use space::{Headroom, Situation};
 
 /// Leaves room for a timestamp in a file name.
@@ -100,7 +102,8 @@ impl Directory {
             && self.exists()?
         {
             // While this can still fail without leaving the Pods stopped.
-            self.check_renames(&self.part_to_replace(path)?)?;
+            self.check_renames(&self.part_to_replace(path)?)
+                .inspect_err(|_| drop(self.discard_download()))?;
         }
         if damaged.is_empty() {
             return Ok(None);
@@ -121,8 +124,24 @@ impl Directory {
     /// Fails if the exchange of `part` would stop halfway, at a directory that no rename leaves.
     fn check_renames(&self, part: &Path) -> anyhow::Result<()> {
         let mut directories = Vec::from_iter(part.parent().map(|parent| self.path.join(parent)));
+        let mut moved = vec![part.to_owned()];
         if let Some(excludes) = &self.excludes {
-            directories.extend(kept_directories(&self.path, part, excludes)?);
+            for kept in kept_directories(&self.path, part, excludes)? {
+                moved.extend(
+                    children(&self.path, &kept)?
+                        .into_iter()
+                        .filter(|child| !excludes.covers(child)),
+                );
+                directories.push(self.path.join(kept));
+            }
+        }
+        for path in moved.iter().map(|part| self.path.join(part)) {
+            anyhow::ensure!(
+                !disk::entry(&path)?.is_some_and(|entry| entry.is_dir())
+                    || access(&path, Access::WRITE_OK) != Err(Errno::ROFS),
+                "{} is read-only, as a btrfs snapshot can be, so it cannot be set aside; restore with --to-claim",
+                path.display()
+            );
         }
         for directory in directories {
             anyhow::ensure!(
@@ -480,6 +499,8 @@ fn dig_holes(entry: &Entry, copier: &mut Copier, depth: usize) -> io::Result<()>
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use rustix::mount::MountFlags;
+
     use super::*;
     use sampan_data_dir::Scratch;
 
@@ -537,9 +558,17 @@ mod tests {
         rustix::mount::mount_bind(&inner, &inner).unwrap();
         let [beside, inside] =
             ["file", "inner/file"].map(|part| volume.check_renames(part.as_ref()));
+        rustix::mount::mount_remount(&inner, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
+        let read_only = volume.check_renames("inner".as_ref());
         rustix::mount::unmount(&inner, rustix::mount::UnmountFlags::DETACH).unwrap();
         fs::remove_dir_all(root).unwrap();
         beside.unwrap();
+        assert!(
+            read_only
+                .unwrap_err()
+                .to_string()
+                .contains("inner is read-only")
+        );
         assert!(
             inside
                 .unwrap_err()

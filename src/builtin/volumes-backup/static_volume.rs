@@ -118,7 +118,7 @@ impl Exchange<'_> {
 }
 
 /// Relative to `root`. A link has none.
-fn children(root: &Path, part: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn children(root: &Path, part: &Path) -> io::Result<Vec<PathBuf>> {
     check_depth(part.components().count())?;
     let entry = Entry::open(&root.join(part))?;
     if !entry.metadata.is_dir() {
@@ -149,7 +149,7 @@ pub(crate) fn kept_directories(
     if excludes.covers(part) || unless_gone(holds_excluded(root, part, excludes))? != Some(true) {
         return Ok(Vec::new());
     }
-    let mut kept = vec![root.join(part)];
+    let mut kept = vec![part.to_owned()];
     for child in children(root, part)? {
         kept.extend(kept_directories(root, &child, excludes)?);
     }

@@ -10,6 +10,7 @@ use std::time::Instant;
 use rustix::fs::{Mode, OFlags};
 use sampan_data_dir::replaced::REMOVING;
 use sampan_util::disk;
+use sampan_util::file_system::share_disk;
 
 use super::{Kind, ReplacedData};
 
@@ -33,7 +34,7 @@ impl Size {
         while deadline.is_none_or(|deadline| Instant::now() < deadline)
             && let Some(path) = pending.pop()
         {
-            match size.add(&path, data.device) {
+            match size.add(&path, data) {
                 Ok(children) => pending.extend(children),
                 Err(_) => size.is_partial = true,
             }
@@ -48,13 +49,13 @@ impl Size {
     }
 
     /// Counts one entry, and returns its children. The names of a file share its size.
-    fn add(&mut self, path: &Path, device: u64) -> io::Result<Vec<PathBuf>> {
+    fn add(&mut self, path: &Path, data: &ReplacedData) -> io::Result<Vec<PathBuf>> {
         let entry = path.symlink_metadata()?;
         if !entry.is_dir() {
             self.bytes += entry.blocks() * 512 / entry.nlink().max(1);
             // A rename changes only the ctime, and an app can set any mtime.
             self.last_write = self.last_write.max(entry.mtime().min(entry.ctime()));
-        } else if entry.dev() == device {
+        } else if entry.dev() == data.device || share_disk(path, &data.path) == Some(true) {
             self.bytes += entry.blocks() * 512;
             return Ok(disk::list(path)?.unwrap_or_default());
         }
@@ -99,10 +100,10 @@ pub fn remove(data: &ReplacedData) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::StorageFull => {}
         Err(error) => return Err(error),
     }
-    remove_tree(&path, parent.0.metadata()?.dev(), 0)
+    remove_tree(&path, &parent.path(), 0)
 }
 
-fn remove_tree(path: &Path, device: u64, depth: usize) -> io::Result<()> {
+fn remove_tree(path: &Path, top: &Path, depth: usize) -> io::Result<()> {
     // The kernel refuses a mount point before it looks at the content, also a bind mount of the same disk.
     match fs::remove_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotADirectory => return fs::remove_file(path),
@@ -111,14 +112,14 @@ fn remove_tree(path: &Path, device: u64, depth: usize) -> io::Result<()> {
     }
 
     let directory = PinnedDirectory::open(path)?;
-    if directory.0.metadata()?.dev() != device {
+    if share_disk(&directory.path(), top) != Some(true) {
         return Err(io::Error::other("it contains another file system"));
     }
     if depth == MAX_DEPTH {
         return Err(io::Error::other("its directories are nested too deeply"));
     }
     for child in disk::list(&directory.path())?.unwrap_or_default() {
-        remove_tree(&child, device, depth + 1)?;
+        remove_tree(&child, top, depth + 1)?;
     }
     fs::remove_dir(path)
 }

@@ -10,6 +10,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::discovery::ApiResource;
+use crate::index::Indexes;
 use crate::kind::Kind;
 use crate::probe::Probe;
 
@@ -274,6 +275,7 @@ pub struct Facts {
     /// Inside a server, where no probe is sent and only objects are read.
     pub is_passive: bool,
     pub responses: BTreeMap<Query, Fact>,
+    pub(crate) indexes: Indexes,
     pub(crate) ingress_hosts: HostIndex,
     pub(crate) ingress_route_hosts: HostIndex,
 }

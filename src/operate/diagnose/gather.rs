@@ -364,7 +364,10 @@ pub(crate) async fn gather<T, F: Future<Output = Fact>>(
             None => in_flight.next().await,
         };
         let mut batch_end = Instant::now() + batch;
-        while let Some((query, fact)) = arrived {
+        while let Some((query, mut fact)) = arrived {
+            if let Ok(Some(Value::Array(items))) = fact.as_mut().map(|list| list.get_mut("items")) {
+                items.sort_by_cached_key(|item| item.namespace().to_owned());
+            }
             facts.responses.entry(query).or_insert(fact);
             if let Some(next) = queued.next() {
                 in_flight.push(start(next, &mut started));

@@ -12,6 +12,7 @@ pub mod facts;
 mod foreign;
 mod gather;
 mod in_process;
+mod index;
 mod json;
 pub mod kind;
 mod probe;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::facts::{EventField, Fact, Facts, Failure, Query};
+use crate::index::IndexKey;
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::report::{Diagnosis, Finding, Layer, State, Step};
@@ -54,6 +55,8 @@ pub(crate) struct Reader<'a> {
     logs: Cell<u8>,
     /// How often a rule has left something out.
     omissions: Cell<usize>,
+    /// The Ingress that was compiled last, and whether the built-in ingress serves it.
+    last_served: RefCell<Option<(Subject, bool)>>,
 }
 
 impl<'a> Reader<'a> {
@@ -72,6 +75,7 @@ impl<'a> Reader<'a> {
             depth: Cell::new(0),
             logs: Cell::new(0),
             omissions: Cell::new(0),
+            last_served: RefCell::default(),
         }
     }
 
@@ -204,11 +208,15 @@ impl<'a> Reader<'a> {
         need: Need,
     ) -> Result<Option<&'a Value>, MissingFact> {
         // An object that the list lacks may be newer than the list.
-        if self.facts.is_passive && ![Kind::ConfigMap, Kind::Secret, Kind::Lease].contains(&kind) {
+        if self.lists_all(kind) && ![Kind::ConfigMap, Kind::Secret, Kind::Lease].contains(&kind) {
             let listed = self.fact(&Query::List(kind, String::new()), need)?;
             let all = listed.as_ref().map_or(&[][..], |list| list.list("items"));
-            let mut all = in_namespace(all, namespace).iter();
-            if let Some(object) = all.find(|one| one.name() == name) {
+            let mut named = self
+                .facts
+                .indexes
+                .find(all, IndexKey::Name, &[name])
+                .into_iter();
+            if let Some(object) = named.find(|one| ["", one.namespace()].contains(&namespace)) {
                 return Ok(Some(object));
             }
         }
@@ -234,11 +242,40 @@ impl<'a> Reader<'a> {
         self.lookup((kind, namespace, name), Need::Detail).ok()?
     }
 
-    /// Inside a server one list of each kind serves all namespaces, which halves the memory.
+    /// Whether one list of a kind serves all namespaces: always inside a server, and otherwise once it has been read.
+    fn lists_all(&self, kind: Kind) -> bool {
+        self.facts.is_passive
+            || matches!(
+                self.facts.responses.get(&Query::List(kind, String::new())),
+                Some(Ok(_))
+            )
+    }
+
+    /// Compiles an Ingress once for all rules, unless that has left something out.
+    pub(crate) fn is_served(
+        &self,
+        ingress: Subject,
+        check: impl FnOnce() -> Result<bool, MissingFact>,
+    ) -> Result<bool, MissingFact> {
+        if let Some((_, known)) = self
+            .last_served
+            .borrow()
+            .as_ref()
+            .filter(|(of, _)| *of == ingress)
+        {
+            return Ok(*known);
+        }
+        let omissions = self.omissions.get();
+        let is_served = check()?;
+        self.last_served
+            .replace((self.omissions.get() == omissions).then_some((ingress, is_served)));
+        Ok(is_served)
+    }
+
     fn items(&self, kind: Kind, namespace: &str, need: Need) -> Result<&'a [Value], MissingFact> {
-        if self.facts.is_passive {
+        if self.lists_all(kind) {
             let list = self.read(Query::List(kind, String::new()), need)?;
-            return Ok(in_namespace(list.list("items"), namespace));
+            return Ok(in_namespace(list.list("items"), kind.scope(namespace)));
         }
         let list = self.read(Query::List(kind, namespace.to_owned()), need)?;
         Ok(list.list("items"))
@@ -264,7 +301,12 @@ impl<'a> Reader<'a> {
         };
         let namespace = Some(object.namespace()).filter(|name| !name.is_empty());
         let all = self.list_detail(Kind::Event, namespace.unwrap_or("default"));
-        let mut events: Vec<&Value> = all.iter().rev().filter(is_about).collect();
+        let candidates = self.facts.indexes.find(
+            all,
+            IndexKey::InvolvedObject,
+            &[object.name(), object.text("metadata.uid")],
+        );
+        let mut events: Vec<&Value> = candidates.into_iter().rev().filter(is_about).collect();
         events.sort_by_cached_key(|event| std::cmp::Reverse(event_time(event)));
         events
     }
@@ -397,7 +439,8 @@ impl<'a> Reader<'a> {
 
 /// The part of a list that is sorted by namespace. An empty namespace means all of it.
 fn in_namespace<'a>(all: &'a [Value], namespace: &str) -> &'a [Value] {
-    if namespace.is_empty() {
+    let is_own = |end: Option<&Value>| end.is_some_and(|one| one.namespace() == namespace);
+    if namespace.is_empty() || (is_own(all.first()) && is_own(all.last())) {
         return all;
     }
     let start = all.partition_point(|one| one.namespace() < namespace);

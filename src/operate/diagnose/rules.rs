@@ -5,7 +5,7 @@ mod apps;
 mod backup;
 mod behind;
 mod certificates;
-mod claim;
+pub(crate) mod claim;
 pub(crate) mod cluster;
 mod container;
 mod copies;

@@ -4,6 +4,7 @@ use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use serde_json::{Value, json};
 
 use super::{cluster, copies, finalizers, node, pod, replication, scheduling, volume};
+use crate::index::IndexKey;
 use crate::json::{Json, join, selects};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
@@ -56,16 +57,18 @@ pub(super) fn claim_of(pod: &Value, volume: &Value) -> Option<(String, bool)> {
     }
 }
 
-pub(super) fn claim_names(pod: &Value) -> impl Iterator<Item = (String, bool)> {
+pub(crate) fn claim_names(pod: &Value) -> impl Iterator<Item = (String, bool)> {
     pod.list("spec.volumes")
         .iter()
         .filter_map(|volume| claim_of(pod, volume))
 }
 
 fn consumers<'a>(reader: &Reader<'a>, claim: &Value) -> Result<Vec<&'a Value>, MissingFact> {
-    let pods = reader.list(Kind::Pod, claim.namespace())?.iter();
-    let uses = |pod: &&Value| claim_names(pod).any(|(name, _)| name == claim.name());
-    Ok(pods.filter(uses).collect())
+    let pods = reader.list(Kind::Pod, claim.namespace())?;
+    Ok(reader
+        .facts
+        .indexes
+        .find(pods, IndexKey::Claim, &[claim.name()]))
 }
 
 /// Whether a claim holds data, or a Pod wants it.
@@ -310,7 +313,12 @@ fn unmountable(reader: &Reader<'_>, claim: &Value) -> Outcome {
         return Ok(None);
     }
     let mut is_mounted = false;
-    for pod in reader.list_detail(Kind::Pod, claim.namespace()) {
+    let pods = reader.list_detail(Kind::Pod, claim.namespace());
+    for pod in reader
+        .facts
+        .indexes
+        .find(pods, IndexKey::Claim, &[claim.name()])
+    {
         let is_own =
             |volume: &&Value| claim_of(pod, volume).is_some_and(|one| one.0 == claim.name());
         for volume in pod.list("spec.volumes").iter().filter(is_own) {

@@ -123,7 +123,9 @@ fn class_name(ingress: &Value) -> &str {
 }
 
 fn is_built_in(reader: &Reader<'_>, ingress: &Value) -> Result<bool, MissingFact> {
-    Ok(compiled::check(reader, Kind::Ingress, ingress)?.is_served)
+    reader.is_served(crate::Subject::of(Kind::Ingress, ingress), || {
+        Ok(compiled::check(reader, Kind::Ingress, ingress)?.is_served)
+    })
 }
 
 /// What the built-in ingress finds wrong, in the words of its events.

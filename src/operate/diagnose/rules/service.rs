@@ -14,6 +14,7 @@ use super::{
     traffic,
 };
 use crate::facts::{Fact, Failure, Query};
+use crate::index::IndexKey;
 use crate::json::{Json, has_labels, join, pairs, plain};
 use crate::kind::Kind;
 use crate::probe::{Exchange, Probe, Reply};
@@ -132,8 +133,23 @@ fn selected<'a>(reader: &Reader<'a>, service: &Value) -> Result<Vec<&'a Value>, 
     if !has_selector(service) {
         return Ok(Vec::new());
     }
-    let pods = reader.list(Kind::Pod, service.namespace())?.iter();
-    let pods = pods.filter(|pod| !pod::is_finished(pod) && !pod.is_deleting());
+    let all = reader.list(Kind::Pod, service.namespace())?;
+    let selector = service
+        .at("spec.selector")
+        .as_object()
+        .into_iter()
+        .flatten();
+    let candidates = selector.map(|(_, value)| {
+        reader
+            .facts
+            .indexes
+            .find(all, IndexKey::LabelValue, &[&plain(value)])
+    });
+    let pods = candidates
+        .min_by_key(Vec::len)
+        .into_iter()
+        .flatten()
+        .filter(|pod| !pod::is_finished(pod) && !pod.is_deleting());
     Ok(pods.filter(|pod| selects_pod(service, pod)).collect())
 }
 
@@ -162,7 +178,15 @@ fn slices<'a>(
     namespace: &str,
     name: &str,
 ) -> Result<Vec<&'a Value>, MissingFact> {
-    let all = reader.list(Kind::EndpointSlice, namespace)?.iter();
+    let all = reader
+        .facts
+        .indexes
+        .find(
+            reader.list(Kind::EndpointSlice, namespace)?,
+            IndexKey::LabelValue,
+            &[name],
+        )
+        .into_iter();
     Ok(all
         .filter(|slice| slice.at("metadata.labels")["kubernetes.io/service-name"] == name)
         .collect())

@@ -11,6 +11,7 @@ use super::{
     container, examine, exposure, finalizers, host_data, kubectl, pod, rollout, scaling, scheduling,
 };
 use crate::foreign;
+use crate::index::IndexKey;
 use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
 use crate::problems::Severity;
@@ -127,15 +128,26 @@ pub(super) fn evicted_predecessors(reader: &Reader<'_>, pod: &Value) -> Outcome 
 impl<'r, 'a> Workload<'r, 'a> {
     fn read(reader: &'r Reader<'a>, kind: Kind, object: &'r Value) -> Result<Self, MissingFact> {
         let all = reader.list(Kind::Pod, object.namespace());
+        let owned = |list, owners: &[&Value]| {
+            let uids = Vec::from_iter(owners.iter().map(|owner| owner.text("metadata.uid")));
+            reader
+                .facts
+                .indexes
+                .find(list, IndexKey::Controller, &uids)
+                .into_iter()
+        };
         let creators: Vec<&Value> = match kind {
             Kind::Deployment => {
-                let sets = reader.list(Kind::ReplicaSet, object.namespace())?.iter();
+                let sets = owned(
+                    reader.list(Kind::ReplicaSet, object.namespace())?,
+                    &[object],
+                );
                 sets.filter(|set| is_owned_by(set, object)).collect()
             }
             _ => vec![object],
         };
         let is_own = |pod: &&Value| creators.iter().any(|one| is_owned_by(pod, one));
-        let mut pods: Vec<&Value> = all?.iter().filter(is_own).collect();
+        let mut pods: Vec<&Value> = owned(all?, &creators).filter(is_own).collect();
         pods.sort_by_key(|pod| pod.text("metadata.creationTimestamp"));
         Ok(Self {
             reader,

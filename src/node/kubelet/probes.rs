@@ -12,12 +12,15 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use sampan_client::Recorder;
 use sampan_reasons::kubelet::{self as reasons, PROBE_ERRORED, PROBE_FAILED};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout, timeout_at};
 
 use crate::events::container_reference;
 use timing::ProbeTiming;
+
+/// See [`ProbeTiming::aligned_pause`].
+static GRID_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ProbeKind {
@@ -113,6 +116,7 @@ pub async fn run(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut next_extra = timing.first_extra;
     let mut counter = ThresholdCounter::default();
+    let mut is_aligned = false;
     loop {
         let is_extra = if let Some(due) = next_extra {
             timeout_at(origin + due, ticks.tick()).await.is_err()
@@ -128,6 +132,9 @@ pub async fn run(
         };
         if result == Some(true) {
             next_extra = None;
+            if !is_extra && !std::mem::replace(&mut is_aligned, true) {
+                ticks.reset_after(timing.aligned_pause(GRID_ORIGIN.elapsed()));
+            }
         } else if next_extra.is_some() {
             next_extra = timing.extra_after(origin.elapsed());
         }

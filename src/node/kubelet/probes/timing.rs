@@ -14,6 +14,7 @@ const DEFAULT_PERIOD_SECONDS: u64 = 10;
 const READINESS_GRACE: Duration = Duration::from_secs(1);
 /// A container that has not succeeded within this time gets only the regular attempts.
 const EXTRA_WINDOW: Duration = Duration::from_mins(5);
+const MIN_ALIGNED_PERIOD: Duration = Duration::from_secs(5);
 const MIN_NETWORK_PAUSE: Duration = Duration::from_millis(25);
 const MAX_NETWORK_PAUSE: Duration = Duration::from_secs(1);
 /// An exec probe starts a process through the runtime, which costs far more than a connection.
@@ -66,6 +67,15 @@ impl ProbeTiming {
             first_extra,
             is_exec: probe.exec.is_some(),
         }
+    }
+
+    /// The pause after the first regular success. It moves a network probe by less than a second to a grid that all share,
+    /// because waking an idle machine costs more than the probe does.
+    pub(super) fn aligned_pause(&self, since_grid_origin: Duration) -> Duration {
+        if self.is_exec || self.period < MIN_ALIGNED_PERIOD {
+            return self.period;
+        }
+        self.period + Duration::from_secs(1) - Duration::new(0, since_grid_origin.subsec_nanos())
     }
 
     /// The time of the next extra attempt, after an attempt that ended at `now` without success.
@@ -160,5 +170,25 @@ mod tests {
         assert!(first_after(300).unwrap() < 350);
         assert!(first_after(23_000).unwrap() < 24_000);
         assert!(attempts.len() < 350);
+    }
+
+    #[test]
+    fn only_slow_network_probes_move_to_the_grid_and_never_forward() {
+        for (period, is_exec, expected) in
+            [(10, false, 10_750), (2, false, 2000), (10, true, 10_000)]
+        {
+            let timing = ProbeTiming {
+                period: Duration::from_secs(period),
+                first_regular: Duration::ZERO,
+                first_extra: None,
+                is_exec,
+            };
+            assert_eq!(
+                timing
+                    .aligned_pause(Duration::from_millis(7250))
+                    .as_millis(),
+                expected
+            );
+        }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::{Request, Response, Uri};
+use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::client::legacy::connect::{Connected, Connection};
@@ -18,10 +19,12 @@ use sampan_util::task;
 use tokio_rustls::TlsConnector;
 
 use crate::dial::Dialer;
-use crate::io::{Body, BoxedIo};
+use crate::io::{Body, BoxedIo, empty};
 use crate::tls::{ClientTls, TlsError};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Lets a tunnel that carried the connection come back.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A dead peer is detected after the interval plus the timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -95,6 +98,27 @@ impl HttpClient {
     /// Sends a request with an absolute URL.
     pub async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, ClientError> {
         Ok(self.pool.request(request).await?)
+    }
+
+    /// Like [`Self::send`], but repeats a GET or HEAD without a body once if its connection ends before the response.
+    /// A pooled connection can be closed just as a request takes it.
+    pub async fn send_with_retry(
+        &self,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, ClientError> {
+        let (head, body) = request.into_parts();
+        let is_repeatable = head.method.is_safe() && body.is_end_stream();
+        let copy = is_repeatable.then(|| head.clone());
+        match (
+            self.pool.request(Request::from_parts(head, body)).await,
+            copy,
+        ) {
+            (Err(error), Some(head)) if !error.is_connect() => {
+                tokio::time::sleep(RETRY_DELAY).await;
+                self.send(Request::from_parts(head, empty())).await
+            }
+            (result, _) => Ok(result?),
+        }
     }
 
     /// Sends a request on a dedicated connection, which a `101` response upgrades to a byte stream.
@@ -282,5 +306,44 @@ impl tokio::io::AsyncWrite for PooledIo {
 
     fn is_write_vectored(&self) -> bool {
         self.io.is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::{TcpDialer, Trust};
+
+    #[tokio::test]
+    async fn only_a_safe_request_is_repeated_after_its_connection_has_ended() {
+        for (method, succeeds) in [("GET", true), ("POST", false)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}/", listener.local_addr().unwrap());
+            tokio::spawn(async move {
+                for response in ["", "HTTP/1.1 204 No Content\r\n\r\n"] {
+                    let (mut stream, _) = listener.accept().await.unwrap();
+                    assert!(stream.read(&mut [0; 1000]).await.unwrap() > 0);
+                    stream.write_all(response.as_bytes()).await.unwrap();
+                }
+            });
+            let config = ClientConfig {
+                tls: ClientTls {
+                    trust: Trust::Anything,
+                    identity: None,
+                },
+                dialer: Arc::new(TcpDialer),
+                http2: false,
+            };
+            let request = Request::builder().method(method).uri(url).body(empty());
+            let client = HttpClient::new(&config).unwrap();
+            assert_eq!(
+                client.send_with_retry(request.unwrap()).await.is_ok(),
+                succeeds,
+                "{method}"
+            );
+        }
     }
 }

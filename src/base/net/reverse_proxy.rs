@@ -53,7 +53,7 @@ pub async fn forward(
     *out.headers_mut() = request_headers(&parts.headers, from, to.headers);
     *out.method_mut() = parts.method;
     *out.uri_mut() = to.url;
-    client.send(out).await.map(downstream)
+    client.send_with_retry(out).await.map(downstream)
 }
 
 pub fn wants_upgrade(headers: &HeaderMap) -> bool {

@@ -7,6 +7,7 @@
 //! 4. HTTP/2 follows with the roles reversed: the server sends one `CONNECT` for each connection that it needs.
 
 mod agent;
+mod expiry;
 mod server;
 mod silence;
 mod targets;

@@ -35,7 +35,7 @@ use super::silence::{self, Silences};
 use super::timing::Timing;
 use super::{
     ACCEPTED, CONNECTION_WINDOW, PROTOCOL, REFUSED, REMOTE_PROTOCOL, STREAM_WINDOW, ServerId,
-    Target, TaskScope,
+    Target, TaskScope, expiry,
 };
 
 /// Serves the [`TunnelList`], behind authentication and authorization.
@@ -215,6 +215,7 @@ impl Tunnels {
         if reply?? != ACCEPTED {
             return Err("unexpected reply to the greeting".into());
         }
+        let (stream, traffic) = expiry::observe(stream);
         let tasks = TaskScope::default();
         let ping = Timing::of(link).server_ping;
         let (sender, connection) = Builder::new(tasks.executor())
@@ -246,7 +247,8 @@ impl Tunnels {
             self.stop_monitor(&node);
         }
         tokio::select! {
-            _ = timeout(validity, connection) => {}
+            _ = connection => {}
+            () = expiry::wait(validity, traffic) => {}
             () = replaced.wait() => {}
             () = self.0.closed.wait() => {}
         }

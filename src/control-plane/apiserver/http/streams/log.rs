@@ -97,7 +97,7 @@ async fn request(
     let mut request = Request::new(empty());
     *request.uri_mut() = upgrade::url(&url)?;
     let client = relay.client(node, backend)?;
-    let answer = client.send(request).await.map_err(|error| {
+    let answer = client.send_with_retry(request).await.map_err(|error| {
         tracing::info!(node, %error, "failed to fetch a container log");
         Status::internal(format!("Get {url:?}: {error}"))
     })?;

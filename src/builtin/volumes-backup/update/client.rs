@@ -207,17 +207,28 @@ fn has_run(status: &Value, image: &ContainerImage) -> bool {
         .any(|id| !id.is_empty() && status.text("imageID").ends_with(*id))
 }
 
-/// Whether a workload may have got another version of a tag after `updates`, the records of one update. No volume's history shows that
+/// What is known of a workload's tags since an update. Of several containers, the greatest counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TagState {
+    Unchanged,
+    /// Nothing suggests another version, and nothing rules one out.
+    Unknown,
+    /// A container has started with another version, or has pulled its tag anew.
+    MayHaveMoved,
+}
+
+/// Whether a workload got another version of a tag after `updates`, the records of one update. No volume's history shows that
 /// of a workload without a volume, so this looks at its Pods.
-pub(crate) fn may_have_moved_tag(name: &str, updates: &[&Update], objects: &[Value]) -> bool {
+pub(crate) fn tag_state(name: &str, updates: &[&Update], objects: &[Value]) -> TagState {
     let time = updates.iter().map(|update| update.time).max();
+    let is_later = |object: &Value, path: &str| object.text(path).parse().ok() > time;
     let recorded = || {
         updates
             .iter()
             .flat_map(|update| update.after.iter().chain(&update.before))
     };
 
-    let has_moved = |pod: &Value, status: &Value| {
+    let of_container = |pod: &Value, status: &Value| {
         let key = format!("{name}/{}", status.text("name"));
         let mut containers = pod
             .list("spec.initContainers")
@@ -226,27 +237,58 @@ pub(crate) fn may_have_moved_tag(name: &str, updates: &[&Update], objects: &[Val
         let container = containers
             .find(|container| container["name"] == status["name"])
             .unwrap_or(&Value::Null);
+        let starts = [
+            "state.running.startedAt",
+            "state.terminated.startedAt",
+            "lastState.terminated.startedAt",
+        ];
+        let has_restarted =
+            status["restartCount"] != 0 && starts.iter().any(|path| is_later(status, path));
+        let has_started_since = has_restarted || is_later(pod, "metadata.creationTimestamp");
+        if !has_started_since || container.text("image").contains('@') {
+            return TagState::Unchanged;
+        }
+
         let known = Vec::from_iter(recorded().filter(|(other, image)| {
             **other == key && container["image"] == image.name && !image.id.is_empty()
         }));
-        if container.text("image").contains('@') {
-            return false;
+        if known.iter().any(|(_, image)| has_run(status, image)) {
+            TagState::Unchanged
+        } else if known.is_empty() && container["imagePullPolicy"] != "Always" {
+            TagState::Unknown
+        } else {
+            TagState::MayHaveMoved
         }
-        if known.is_empty() {
-            return container["imagePullPolicy"] == "Always";
-        }
-        !known.iter().any(|(_, image)| has_run(status, image))
     };
-    objects
-        .iter()
-        .filter(|object| object["kind"] == "Pod" && workload_of(object) == name)
-        .filter(|pod| pod.text("metadata.creationTimestamp").parse().ok() > time)
-        .filter(|pod| {
-            !pod.list("spec.volumes")
-                .iter()
-                .any(|volume| volume["persistentVolumeClaim"].is_object())
-        })
-        .any(|pod| started(pod).any(|status| has_moved(pod, status)))
+    let of_pod = |pod: &Value| {
+        if has_claim(pod) {
+            return Some(TagState::Unchanged);
+        }
+        started(pod).map(|status| of_container(pod, status)).max()
+    };
+    let own = || objects.iter().filter(|object| workload_of(object) == name);
+    let is_accounted_for = |object: &Value| {
+        has_claim(object)
+            || workload::images([object])
+                .values()
+                .all(|image| image.name.contains('@'))
+    };
+    match own()
+        .filter(|object| object["kind"] == "Pod")
+        .filter_map(of_pod)
+        .max()
+    {
+        Some(state) => state,
+        None if own().filter(|object| is_top(object)).any(is_accounted_for) => TagState::Unchanged,
+        None => TagState::Unknown,
+    }
+}
+
+/// Whether a Pod or a workload has a volume whose history records its images.
+fn has_claim(object: &Value) -> bool {
+    let mut volumes = workload::pod_spec(object).list("volumes").iter();
+    !object.list("spec.volumeClaimTemplates").is_empty()
+        || volumes.any(|volume| volume["persistentVolumeClaim"].is_object())
 }
 
 #[cfg(test)]
@@ -303,21 +345,46 @@ mod tests {
             time: "2027-01-02T00:00:00Z".parse().unwrap(),
             ..Update::new(Images::new(), [("Pod/web/app".into(), image)].into())
         };
-        for (name, day, id, policy, expected) in [
-            ("web", 3, "sha256:3", "IfNotPresent", true),
-            ("web", 3, "sha256:2", "Always", false),
-            ("worker", 3, "sha256:3", "Always", true),
-            ("worker", 1, "sha256:3", "Always", false),
-            ("worker", 3, "sha256:3", "IfNotPresent", false),
+        assert_eq!(tag_state("Pod/stopped", &[&update], &[]), TagState::Unknown);
+        for (name, day, restarts, id, policy, expected) in [
+            (
+                "web",
+                3,
+                0,
+                "sha256:3",
+                "IfNotPresent",
+                TagState::MayHaveMoved,
+            ),
+            (
+                "web",
+                1,
+                1,
+                "sha256:3",
+                "IfNotPresent",
+                TagState::MayHaveMoved,
+            ),
+            ("web", 3, 1, "sha256:2", "Always", TagState::Unchanged),
+            ("worker", 3, 0, "sha256:3", "Always", TagState::MayHaveMoved),
+            ("worker", 1, 1, "sha256:3", "Always", TagState::MayHaveMoved),
+            ("worker", 1, 0, "sha256:3", "Always", TagState::Unchanged),
+            (
+                "worker",
+                3,
+                0,
+                "sha256:3",
+                "IfNotPresent",
+                TagState::Unknown,
+            ),
         ] {
+            let state = json!({"running": {"startedAt": "2027-01-04T00:00:00Z"}});
             let pod = json!({
                 "kind": "Pod",
                 "metadata": {"name": name, "creationTimestamp": format!("2027-01-0{day}T00:00:00Z")},
                 "spec": {"containers": [{"name": "app", "image": "web:2", "imagePullPolicy": policy}]},
-                "status": {"containerStatuses": [{"name": "app", "containerID": "c", "imageID": id}]},
+                "status": {"containerStatuses": [{"name": "app", "containerID": "c", "imageID": id, "restartCount": restarts, "state": state}]},
             });
             assert_eq!(
-                may_have_moved_tag(&format!("Pod/{name}"), &[&update], &[pod]),
+                tag_state(&format!("Pod/{name}"), &[&update], &[pod]),
                 expected,
                 "{name} {day} {id} {policy}"
             );

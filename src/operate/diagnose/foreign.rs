@@ -191,6 +191,10 @@ pub(crate) fn failure_in(lines: &[&str]) -> Option<&'static str> {
 }
 
 pub(crate) fn recognize(origin: Origin, text: &str) -> Option<(Sign, &'static str)> {
+    // Most callers pass a message that a healthy object does not have.
+    if text.is_empty() {
+        return None;
+    }
     let text = text.to_lowercase();
     let matches = |pattern: &&str| {
         let rest = pattern

@@ -59,7 +59,7 @@ pub(crate) fn arguments() -> [Arg; 5] {
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let parsed = sampan_duration::parse(text, sampan_duration::Syntax::Go).ok();
+    let parsed = sampan_config::units::duration(text);
     let valid = parsed.filter(|timeout| !timeout.is_zero() && *timeout <= MAX_TIMEOUT);
     valid.ok_or_else(|| "expected a duration up to 10m, such as 5s".to_owned())
 }

@@ -33,6 +33,7 @@ mod secrets_encrypt;
 mod server;
 mod status;
 mod stop_all;
+mod time;
 mod token;
 mod tools;
 mod undo;

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use sampan_client::{Client, HttpsTransport};
 use sampan_cluster::bootstrap_token::{self, TokenInfo};
 use sampan_config::Settings;
-use sampan_duration::Syntax;
+use sampan_config::units;
 use sampan_pki::JoinToken;
 use serde_json::Value;
 
@@ -68,8 +68,8 @@ pub(crate) fn cli() -> Command {
 }
 
 fn ttl(text: &str) -> Result<Duration, &'static str> {
-    match sampan_duration::parse(text, Syntax::Extended) {
-        Ok(ttl) if ttl.is_zero() || ttl >= Duration::from_secs(1) => Ok(ttl),
+    match units::duration(text) {
+        Some(ttl) if ttl.is_zero() || ttl >= Duration::from_secs(1) => Ok(ttl),
         _ => Err("expected a duration of at least one second, such as 30m, 2h or 7d, or 0"),
     }
 }

@@ -8,8 +8,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 use sampan_backup::Capture;
 use sampan_client::HttpsTransport;
 use sampan_config::Settings;
+use sampan_config::units;
 use sampan_daemon::components::Disabled;
-use sampan_duration::Syntax;
 use sampan_upgrade::command::{
     ALLOW_DOWNGRADE, ALLOW_UNSIGNED, CHECK, Host, Options, Printer, ROLLOUT,
 };
@@ -31,7 +31,7 @@ const VERIFY_SIGNATURE: &str = "verify-signature";
 
 pub(crate) fn cli() -> Command {
     let duration = |text: &str| {
-        let parsed = sampan_duration::parse(text, Syntax::Extended).ok();
+        let parsed = units::duration(text);
         let range = Duration::from_secs(1)..=Duration::from_secs(20 * 60);
         let valid = parsed.filter(|timeout| range.contains(timeout));
         valid.ok_or("expected a duration from 1s to 20m")

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, civil};
+
 use sampan_client::{Client, ObjectKey};
 use sampan_config::Settings;
+use sampan_config::units;
 use sampan_diagnose::kind::check_name;
-use sampan_duration::Syntax;
 use sampan_types::inventory::UnusedVolume;
 use sampan_volumes::{claim_name, local_storage};
 use sampan_volumes_backup::operator::{Console as _, Operator, RestoredVolume, Selection};
@@ -28,7 +27,7 @@ use crate::action::actions;
 use crate::backup::size;
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
-use crate::{Reported, print};
+use crate::{Reported, print, time};
 use console::Terminal;
 
 const CLAIM: &str = "CLAIM";
@@ -239,46 +238,16 @@ pub(crate) fn yes_argument() -> Arg {
 }
 
 pub(crate) fn at_argument() -> Arg {
-    let parse = |text: &str| parse_time(text, Timestamp::now(), &TimeZone::system());
-    let help = "Use the last snapshot taken by this time: 2026-07-01T12:00:00Z, '2026-07-01 14:00' (local), \
-                2026-07-01 (its end) or 3h (ago)";
+    let help = "Use the last snapshot taken by this time, such as 9:00, yesterday, '2026-07-01 14:00' or '3h ago'";
     Arg::new(AT)
         .long(AT)
         .value_name("TIME")
-        .value_parser(parse)
+        .value_parser(time::parser(time::END_OF_DAY))
         .help(help)
 }
 
 pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
-    replicated::parse_size(text).ok_or("expected a size such as 500Mi or 10Gi")
-}
-
-pub(crate) fn parse_time(
-    text: &str,
-    now: Timestamp,
-    zone: &TimeZone,
-) -> Result<Timestamp, &'static str> {
-    let text = text.trim();
-    let ago = || {
-        let age =
-            sampan_duration::parse(text.strip_suffix(" ago").unwrap_or(text), Syntax::Extended)
-                .ok()?;
-        now.checked_sub(SignedDuration::try_from(age).ok()?).ok()
-    };
-    let local = || {
-        let time: civil::DateTime = text.parse().ok()?;
-        zone.to_timestamp(if text.contains(':') {
-            time
-        } else {
-            time.date().at(23, 59, 59, 0)
-        })
-        .ok()
-    };
-    text.parse()
-        .ok()
-        .or_else(local)
-        .or_else(ago)
-        .ok_or("expected a time such as '2026-07-01 14:00' or 2026-07-01T12:00:00Z, a date, or an age such as 3h")
+    units::size(text).ok_or("expected a size such as 500MB, 20GiB or 1TB")
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
@@ -676,34 +645,6 @@ pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup::task::Captured
         {
             let advice = newer.advice(namespace, name);
             print::warn(format_args!("sampan: warning: claim {claim}: {advice}"));
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn times_are_read_as_people_write_them() {
-        let (now, zone) = (
-            "2026-07-02T12:00:00Z".parse().unwrap(),
-            TimeZone::fixed(jiff::tz::offset(2)),
-        );
-        for (text, expected) in [
-            ("2026-07-01T12:00:00Z", Some("2026-07-01T12:00:00Z")),
-            ("2026-07-01 14:00", Some("2026-07-01T12:00:00Z")),
-            ("2026-07-01", Some("2026-07-01T21:59:59Z")),
-            ("1d ago", Some("2026-07-01T12:00:00Z")),
-            ("90m", Some("2026-07-02T10:30:00Z")),
-            ("yesterday", None),
-        ] {
-            assert_eq!(
-                parse_time(text, now, &zone).ok(),
-                expected.map(|time| time.parse().unwrap()),
-                "{text}"
-            );
         }
     }
 }

@@ -17,6 +17,7 @@ pub mod k3s_variables;
 pub mod options;
 pub mod resolve;
 pub mod settings;
+pub mod units;
 pub mod values;
 
 pub use options::{Arity, Group, OPTIONS, OptionDef, Role};

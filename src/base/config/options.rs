@@ -933,7 +933,7 @@ pub static OPTIONS: &[OptionDef] = &[
         Both,
         "Max time that a shutdown waits for replicated volumes to write their data to disk",
         |s, v| {
-            s.shutdown_flush_timeout = crate::values::duration(v)?;
+            s.shutdown_flush_timeout = crate::units::duration(v).ok_or("expected a duration such as 2m30s")?;
             Ok(())
         },
     ),

@@ -354,8 +354,7 @@ pub(crate) fn subject_name(value: &str) -> Result<String, String> {
 
 /// A Go duration, or a number of days.
 pub(crate) fn lifetime(value: &str) -> Result<Duration, String> {
-    sampan_util::duration::parse(value, Syntax::Extended)
-        .ok()
+    crate::units::duration(value)
         .filter(|life| (MIN_VALIDITY..=MAX_VALIDITY).contains(life))
         .ok_or_else(|| {
             "expected a duration such as 12h or 365d, at least 10s and at most 3650d".to_owned()
@@ -364,21 +363,8 @@ pub(crate) fn lifetime(value: &str) -> Result<Duration, String> {
 
 /// Bytes as a data plan states them: `500MB`, `1.5 GB`, `2Gi`.
 pub(crate) fn data_volume(value: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 4] = [
-        ("m", 1_000_000),
-        ("g", 1_000_000_000),
-        ("mi", 1 << 20),
-        ("gi", 1 << 30),
-    ];
-    let text = value.trim().to_ascii_lowercase();
-    let text = text.strip_suffix('b').unwrap_or(&text);
-    let bytes = UNITS.iter().find_map(|(unit, factor)| {
-        let number: f64 = text.strip_suffix(unit)?.trim_end().parse().ok()?;
-        Some(number * *factor as f64)
-    });
-    bytes
-        .filter(|bytes| (1e6..1e18).contains(bytes))
-        .map(|bytes| bytes as u64)
+    crate::units::size(value)
+        .filter(|bytes| *bytes >= 1_000_000)
         .ok_or_else(|| "expected a size such as 500MB or 2GB, at least 1MB".to_owned())
 }
 

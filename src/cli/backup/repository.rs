@@ -9,7 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use sampan_backup::Capture;
 use sampan_client::Client;
 use sampan_config::Settings;
-use sampan_duration::Syntax;
+use sampan_config::units;
 use sampan_types::backup::{ClusterJob, Policy};
 use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::operator::Operator;
@@ -59,10 +59,13 @@ pub(super) fn subcommands() -> [Command; 3] {
             .help(help)
     });
     let pause = |text: &str| {
-        let parsed = sampan_duration::parse(text, Syntax::Extended)
-            .ok()
-            .filter(|limit| PAUSE_LIMITS.contains(limit));
+        let parsed = units::duration(text).filter(|limit| PAUSE_LIMITS.contains(limit));
         parsed.ok_or("expected a duration from 1ms to 10m, such as 5s")
+    };
+    let days = |text: &str| {
+        units::count_of(Duration::from_hours(24), text)
+            .filter(|days| *days > 0)
+            .ok_or("expected whole days, such as 30 or 4w")
     };
     let setup = local_command(Action::Setup.name(), SERVER_OPTIONS)
         .about("Back up the cluster and all local-path and replicated volumes to a restic repository from now on")
@@ -73,7 +76,7 @@ pub(super) fn subcommands() -> [Command; 3] {
         .args(access_arguments("a generated one"))
         .arg(Arg::new(MAX_PAUSE).long(MAX_PAUSE).value_name("DURATION").value_parser(pause).help("Max time that a Pod is frozen for a snapshot [default: 5s]"))
         .args(keep)
-        .arg(Arg::new(KEEP_DELETED).long(KEEP_DELETED).value_name("DAYS").value_parser(value_parser!(u32).range(1..)).help("Days to retain the snapshots of a deleted volume [default: 180]"))
+        .arg(Arg::new(KEEP_DELETED).long(KEEP_DELETED).value_name("DAYS").value_parser(days).help("Days to retain the snapshots of a deleted volume [default: 180]"))
         .arg(Arg::new(BEFORE_UPDATES).long(BEFORE_UPDATES).value_name("BOOL").value_parser(clap::builder::BoolishValueParser::new()).hide_possible_values(true).help("Take a snapshot before a new image starts on a volume, for `sampan undo` [default: true for a new repository]"))
         .arg(Arg::new(OFF).long(OFF).action(ArgAction::SetTrue).conflicts_with(REPOSITORY).help("Stop backing up, and leave the repository as it is"));
     [

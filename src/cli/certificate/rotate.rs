@@ -34,8 +34,7 @@ const QUIET: Duration = Duration::from_secs(3);
 pub(super) fn cli() -> Command {
     let duration = |name: &'static str, default: &'static str| {
         let parse = |text: &str| {
-            let parsed = sampan_duration::parse(text, sampan_duration::Syntax::Go);
-            parsed.map_err(|_| "expected a duration such as 90s or 2h")
+            sampan_config::units::duration(text).ok_or("expected a duration such as 90s or 2h")
         };
         let option = Arg::new(name).long(name).value_name("DURATION");
         option.value_parser(parse).default_value(default)

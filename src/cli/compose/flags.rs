@@ -1,15 +1,16 @@
 //! The command line of `sampan compose`: Compose's own flags, ours, and an answer for those that we lack.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, ArgAction, Command, value_parser};
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use jiff::civil::Time;
+use sampan_config::units;
 use sampan_diagnose::kind::check_name;
 
 use crate::action::actions;
-use crate::{cluster_access, volume};
+use crate::{cluster_access, time, volume};
 
 pub(super) const SERVICE: &str = "SERVICE";
 pub(super) const COMMAND: &str = "COMMAND";
@@ -240,7 +241,6 @@ fn ps() -> Command {
 }
 
 fn logs() -> Command {
-    let time = |text: &str| volume::parse_time(text, Timestamp::now(), &TimeZone::system());
     subcommand(Action::Logs, "Print the logs of the services").args([
         services(),
         flag("follow", "Keep printing, also across restarts").short('f'),
@@ -250,8 +250,8 @@ fn logs() -> Command {
             .default_value("all")
             .help("Lines from the end of each log"),
         option("since", "TIME")
-            .value_parser(time)
-            .help("Start at a time such as 2026-07-01T12:00:00Z, or 42m (ago)"),
+            .value_parser(time::parser(Time::midnight()))
+            .help("Start at this time, such as 9:00, yesterday or '42m ago'"),
         flag("timestamps", "Print the time of each line").short('t'),
         flag("no-log-prefix", "Leave out the name of the service"),
         without_effect("no-color"),
@@ -425,7 +425,10 @@ fn without_effect(name: &'static str) -> Arg {
 }
 
 fn seconds(name: &'static str) -> Arg {
-    option(name, "SECONDS").value_parser(value_parser!(u32))
+    option(name, "SECONDS").value_parser(|text: &str| {
+        units::count_of(Duration::from_secs(1), text)
+            .ok_or("expected whole seconds, such as 90 or 5m")
+    })
 }
 
 /// The first format is the default.

@@ -10,9 +10,9 @@ use ipnet::IpNet;
 use jiff::Timestamp;
 use sampan_client::Client;
 use sampan_config::Settings;
+use sampan_config::units;
 use sampan_dashboard::published::state::{self, Device, DeviceState};
 use sampan_dashboard::published::{Error, check_host, check_range, objects};
-use sampan_duration::Syntax;
 
 use super::qr;
 use crate::action::actions;
@@ -83,7 +83,7 @@ pub(super) fn subcommands() -> [Command; 5] {
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, &'static str> {
-    let parsed = sampan_duration::parse(text, Syntax::Extended).ok();
+    let parsed = units::duration(text);
     let valid = parsed.filter(|ttl| (1..=86_400).contains(&ttl.as_secs()));
     valid.ok_or("expected a duration from 1s to 24h, such as 10m")
 }

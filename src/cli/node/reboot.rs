@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::{Arg, ArgGroup, ArgMatches, Command};
-use jiff::civil::Time;
+
 use sampan_client::{Client, crd};
-use sampan_duration::Syntax;
+use sampan_config::units;
 use sampan_reboot::command::{self, Request};
 use sampan_types::reboot::RebootPlan;
 use sampan_types::reboot::window::{DAYS, Window};
@@ -36,10 +36,10 @@ const FULL_DAYS: [&str; 7] = [
 
 pub(super) fn commands() -> [Command; 2] {
     let seconds = |text: &str| {
-        let parsed = sampan_duration::parse(text, Syntax::Extended).ok();
+        let parsed = units::duration(text).filter(|timeout| timeout.subsec_nanos() == 0);
         let seconds = parsed.and_then(|timeout| u32::try_from(timeout.as_secs()).ok());
         let valid = seconds.filter(|seconds| (10..=7200).contains(seconds));
-        valid.ok_or("expected a duration from 10s to 2h")
+        valid.ok_or("expected a duration from 10s to 2h, in whole seconds")
     };
     let timeout = Arg::new(TIMEOUT)
         .long(TIMEOUT)
@@ -55,7 +55,11 @@ pub(super) fn commands() -> [Command; 2] {
             .map(|(short, _)| short.to_owned())
             .ok_or("expected a day such as sun")
     };
-    let time = |text: &str| Time::strptime("%H:%M", text).or(Err("expected a time such as 04:00"));
+    let time = |text: &str| {
+        crate::time::time_of_day(text)
+            .filter(|time| time.second() == 0)
+            .ok_or("expected a time such as 04:00 or 4am")
+    };
 
     let reboot = local_command(Action::Reboot.name(), SERVER_OPTIONS)
         .about("Drain, reboot and check one machine at a time; stop at the first failure")

@@ -18,9 +18,11 @@ use sampan_config::Settings;
 use sampan_types::backup::ClusterJob;
 use sampan_util::disk;
 use sampan_volumes_backup::repository::lineage;
+use serde_json::{Value, json};
 
 use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
+use crate::format;
 use crate::options::local_command;
 use crate::print;
 use crate::status::ClientConfig;
@@ -43,8 +45,11 @@ actions! {
 }
 
 pub(crate) fn cli() -> Command {
-    let list = local_command(Action::List.name(), &["data-dir", "etcd-snapshot-dir"])
-        .about("List the cluster's backups in the backup directory and the repository");
+    let list = format::with_json(local_command(
+        Action::List.name(),
+        &["data-dir", "etcd-snapshot-dir"],
+    ))
+    .about("List the cluster's backups in the backup directory and the repository");
     let verify = Command::new(Action::Verify.name())
         .about("Rehearse a restore in a temporary directory")
         .args([file_argument(), passphrase_argument()]);
@@ -155,7 +160,14 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         Action::Verify => verify(matches),
         Action::List => {
             let settings = settings()?;
-            list(&settings).and(connection::block_on(repository::list(&settings)))
+            let lists = [
+                list(&settings),
+                connection::block_on(repository::list(&settings)),
+            ];
+            let (objects, lines): (Vec<_>, Vec<_>) =
+                lists.iter().flatten().flatten().cloned().unzip();
+            format::show(matches, &objects.into(), &lines);
+            lists.into_iter().try_for_each(|listed| listed.map(drop))
         }
         Action::Rehearse => connection::block_on(rehearse::run(matches, &settings()?)),
         Action::Offsite => connection::block_on(offsite::run(matches, &settings()?)),
@@ -329,11 +341,17 @@ pub(crate) fn describe(verified: &Verified) {
     }
 }
 
-fn list(settings: &Settings) -> anyhow::Result<()> {
+/// The backups on this machine, each as JSON and as a line of text.
+fn list(settings: &Settings) -> anyhow::Result<Vec<(Value, String)>> {
     let directory = settings.backup_dir();
     let row = |path: PathBuf| {
         let metadata = path.metadata().ok().filter(|found| found.is_file())?;
-        let about = match File::open(&path).map(|file| read_manifest(file, None)) {
+        let read = File::open(&path).map(|file| read_manifest(file, None));
+        let time = read
+            .iter()
+            .flatten()
+            .find_map(|manifest| Timestamp::from_second(manifest.created).ok());
+        let about = match read {
             Ok(Ok(manifest)) if !manifest.damaged_files.is_empty() => format!(
                 "{} objects, {}, DAMAGED KEYS",
                 manifest.objects,
@@ -346,7 +364,8 @@ fn list(settings: &Settings) -> anyhow::Result<()> {
             Err(error) => error.to_string(),
         };
         let line = format!("{}  {}, {about}", path.display(), size(metadata.len()));
-        Some((metadata.modified().ok(), line))
+        let object = json!({"file": path.to_string_lossy(), "bytes": metadata.len(), "time": time, "description": about});
+        Some((metadata.modified().ok(), (object, line)))
     };
     let paths = disk::list(&directory)?.unwrap_or_default().into_iter();
     let is_hidden = |path: &Path| {
@@ -357,12 +376,11 @@ fn list(settings: &Settings) -> anyhow::Result<()> {
         .filter(|path| !is_hidden(path))
         .filter_map(row)
         .collect();
-    rows.sort();
+    rows.sort_by_key(|(modified, (_, line))| (*modified, line.clone()));
     if rows.is_empty() {
         print::warn(format_args!("no backups in {}", directory.display()));
     }
-    rows.iter().for_each(|(_, line)| print::say(line));
-    Ok(())
+    Ok(rows.into_iter().map(|(_, row)| row).collect())
 }
 
 fn taken(manifest: &Manifest) -> String {

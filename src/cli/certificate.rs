@@ -15,8 +15,10 @@ use sampan_config::Settings;
 use sampan_pki::CertificateInfo;
 use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::rotation::{Phase, Rotation};
+use serde_json::json;
 
 use crate::action::actions;
+use crate::format;
 use crate::options::local_command;
 use crate::{connection, print};
 
@@ -33,7 +35,7 @@ actions! {
 }
 
 pub(crate) fn cli() -> Command {
-    let check = local_command(Action::Check.name(), connection::SERVER_OPTIONS).about(
+    let check = format::with_json(local_command(Action::Check.name(), connection::SERVER_OPTIONS)).about(
         "List the certificates of this machine and of the ingress's hosts; fail if one is not valid or cannot be issued",
     );
     let home_ca = local_command(Action::HomeCa.name(), connection::SERVER_OPTIONS).about(
@@ -72,7 +74,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
     match action {
-        Action::Check => check(&settings),
+        Action::Check => check(&settings, matches),
         Action::HomeCa => hosts::print_home_ca(&settings),
         Action::RotateHomeCa => hosts::rotate_home_ca(&settings, matches.get_flag(YES)),
         Action::Adopt => adopt::run(&settings, matches),
@@ -80,10 +82,11 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     }
 }
 
-fn check(settings: &Settings) -> anyhow::Result<()> {
+fn check(settings: &Settings, matches: &ArgMatches) -> anyhow::Result<()> {
     let data_dir = &settings.data_dir;
     let mut rows = vec![["FILE", "SUBJECT", "EXPIRES", "", "STATUS"].map(str::to_owned)];
     let mut invalid = 0;
+    let mut files = Vec::new();
     for name in certificate_files(data_dir)? {
         let certificates = read(&data_dir.join(&name)).unwrap_or_else(|error| {
             print::warn(format_args!("{name}: {}", sampan_util::chain(&*error)));
@@ -94,6 +97,7 @@ fn check(settings: &Settings) -> anyhow::Result<()> {
             let now = SystemTime::now();
             invalid += usize::from(!certificate.is_valid(now));
             let expires = Timestamp::try_from(certificate.not_after).unwrap_or(Timestamp::MAX);
+            files.push(json!({"file": name, "subject": certificate.common_name, "expires": expires, "status": status(&certificate, now)}));
             rows.push([
                 name.clone(),
                 certificate.common_name.clone(),
@@ -103,11 +107,18 @@ fn check(settings: &Settings) -> anyhow::Result<()> {
             ]);
         }
     }
-    print::table(&rows).iter().for_each(print::say);
+    let mut lines = print::table(&rows);
+    let hosts = hosts::fetch(settings)
+        .inspect_err(|error| {
+            print::warn(format_args!("the ingress's hosts are left out: {error:#}"))
+        })
+        .ok();
+    let failing = hosts::describe(hosts.as_deref().unwrap_or_default(), &mut lines);
+    format::show(matches, &json!({"files": files, "hosts": hosts}), &lines);
     if let Some(line) = unfinished_rotation(settings)? {
         print::warn(format_args!("sampan: warning: {line}"));
     }
-    let failing = hosts::print_hosts(settings);
+
     anyhow::ensure!(invalid == 0, "certificates that are not valid: {invalid}");
     anyhow::ensure!(
         failing == 0,
@@ -124,7 +135,7 @@ fn certificate_files(data_dir: &Path) -> anyhow::Result<Vec<String>> {
         let entries = match std::fs::read_dir(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             read => {
-                read.with_context(|| format!("cannot read {}; are you root?", path.display()))?
+                read.with_context(|| format!("cannot read {}; run this with sudo", path.display()))?
             }
         };
         let files = entries.flatten().map(|entry| entry.file_name());

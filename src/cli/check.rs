@@ -1,12 +1,12 @@
 //! `sampan check`: finds problems on this machine that break a node, and prints the remedies.
 
 use clap::{ArgMatches, Command};
-use sampan_check::Probes;
+use sampan_check::{Finding, Probes, Severity};
 use sampan_daemon::components::Disabled;
 use sampan_diagnose::disk::largest_paths;
 
 use crate::options::{Installation, local_command};
-use crate::{print, problems};
+use crate::{colour, format, print, problems};
 
 /// The options that the checks depend on.
 const SHOWN_OPTIONS: &[&str] = &[
@@ -20,7 +20,7 @@ const SHOWN_OPTIONS: &[&str] = &[
 ];
 
 pub(crate) fn cli() -> Command {
-    local_command("check", SHOWN_OPTIONS)
+    format::with_json(local_command("check", SHOWN_OPTIONS))
         .about("Check this machine for problems, and print the remedies")
         .long_about(
             "Check this machine for problems that keep Pods from running, and print the remedies. On a server, also list the problems of the cluster",
@@ -29,9 +29,7 @@ pub(crate) fn cli() -> Command {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let Installation { settings, problems } = Installation::of(matches)?;
-    for problem in &problems {
-        print::say(format_args!("problem: settings: {problem}"));
-    }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -44,21 +42,43 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     });
     // A lookup of the server's name may still hang.
     runtime.shutdown_background();
-    let report = sampan_check::run(&settings, &is_disabled, &probes, Some(largest_paths));
-    for subject in &report.passed {
-        print::say(format_args!("ok: {subject}"));
-    }
-    report.findings.iter().for_each(print::say);
-    let outage = list.as_ref().ok().and_then(problems::store_outage);
-    if let Some(outage) = outage {
-        print::say(format_args!("problem: store: {}", outage.detail));
-    }
+    let mut report = sampan_check::run(&settings, &is_disabled, &probes, Some(largest_paths));
     let node = sampan_data_dir::stored_node_name(&settings).unwrap_or_default();
-    problems::lines(&list, &node, &report)
-        .iter()
-        .for_each(print::say);
+    let of_cluster = problems::lines(&list, &node, &report);
+    let error = |subject, message| Finding {
+        subject,
+        severity: Severity::Error,
+        message,
+    };
+    let outage = list.as_ref().ok().and_then(problems::store_outage);
+    report.findings.extend(
+        problems
+            .into_iter()
+            .map(|problem| error("settings", problem)),
+    );
+    report
+        .findings
+        .extend(outage.map(|outage| error("store", outage.detail.clone())));
+    let problems = report.errors().count();
 
-    let problems = problems.len() + report.errors().count() + usize::from(outage.is_some());
+    if format::is_json(matches) {
+        let mut json = problems::to_json(&list, &report);
+        json["ok"] = (problems == 0).into();
+        format::show(matches, &json, &[]);
+    } else {
+        if print::is_terminal() {
+            colour::say(format_args!(
+                "ok: {} checks of this machine passed",
+                report.passed.len()
+            ));
+        } else {
+            for subject in &report.passed {
+                print::say(format_args!("ok: {subject}"));
+            }
+        }
+        report.findings.iter().for_each(colour::say);
+        of_cluster.iter().for_each(colour::say);
+    }
     if problems > 0 {
         let plural = if problems == 1 { "" } else { "s" };
         anyhow::bail!("{problems} problem{plural}");

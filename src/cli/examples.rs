@@ -93,6 +93,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "sudo sampan kubeconfig --address k8s.example.com --name home",
     ]),
     ("node", &["sudo sampan node reboot --all", "sudo sampan node revoke pi3"]),
+    ("node list", &["sudo sampan node list"]),
     ("node reboot", &["sudo sampan node reboot pi2 pi3", "sudo sampan node reboot --all --if-needed"]),
     ("node reboot-window", &["sudo sampan node reboot-window sun 04:00", "sudo sampan node reboot-window --off"]),
     ("node revoke", &[

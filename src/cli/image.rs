@@ -11,9 +11,11 @@ use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_images::import::{self, ImageListing, ImportStore};
 use sampan_images::upload::{self, ImportedNames};
+use serde_json::json;
 
 use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
+use crate::format;
 use crate::options::local_command;
 use crate::{cluster_access, print};
 
@@ -47,7 +49,8 @@ pub(crate) fn cli() -> Command {
             command(Action::Import)
                 .about("Make an archive's images available to all nodes, without a registry")
                 .arg(file),
-            command(Action::List).about("List the imported images, and those on each node"),
+            format::with_json(command(Action::List))
+                .about("List the imported images, and those on each node"),
             command(Action::Remove)
                 .about("Remove an import; nodes keep their copies until they need the space")
                 .arg(
@@ -69,7 +72,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let client = Client::new(Arc::new(transport.clone()));
     connection::block_on(async {
         match action {
-            Action::List => import::list(&client, &transport).await.map(print_listing),
+            Action::List => import::list(&client, &transport)
+                .await
+                .map(|listing| print_listing(matches, listing)),
             Action::Import => {
                 let file = matches
                     .get_one::<PathBuf>(FILE)
@@ -132,9 +137,18 @@ fn print_imported(images: ImportedNames) {
     }
 }
 
-fn print_listing(listing: ImageListing) {
+fn print_listing(matches: &ArgMatches, listing: ImageListing) {
+    let mut objects = Vec::new();
     let mut rows = vec![["IMAGE", "ID", "ARCH", "SIZE", "IMPORTED-ON", "NODES"].map(str::to_owned)];
     for ((name, id), locations) in listing.images {
+        objects.push(json!({
+            "name": name,
+            "id": id,
+            "architecture": locations.architecture,
+            "bytes": locations.size,
+            "importedOn": locations.imported_on,
+            "nodes": locations.nodes,
+        }));
         let row = [
             name,
             id.trim_start_matches("sha256:")
@@ -152,7 +166,7 @@ fn print_listing(listing: ImageListing) {
             false => cell.escape_debug().to_string(),
         }));
     }
-    print::table(&rows).into_iter().for_each(print::say);
+    format::show(matches, &objects.into(), &print::table(&rows));
     for node in listing.silent_nodes {
         print::warn(format_args!(
             "sampan: warning: node {node} did not list its images"

@@ -6,9 +6,11 @@ use sampan_client::HttpsTransport;
 use sampan_cluster::ha::members::{MemberView, PATH};
 use sampan_config::Settings;
 use sampan_config::settings::RaftProfile;
+use serde_json::json;
 
 use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
+use crate::format;
 use crate::options::local_command;
 use crate::print;
 pub(crate) use sampan_maintenance::members::list;
@@ -35,7 +37,7 @@ pub(crate) fn cli() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(
-            local_command(Action::List.name(), SERVER_OPTIONS)
+            format::with_json(local_command(Action::List.name(), SERVER_OPTIONS))
                 .about("List the servers with their role, health and lag"),
         )
         .subcommand(
@@ -60,8 +62,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         Action::List => connection::block_on(async {
             let members = list(&connection::member(&settings, "member")?).await?;
             anyhow::ensure!(!members.is_empty(), RUNS_ALONE);
-            table(&members).iter().for_each(print::say);
-            print::say(format_args!("\n{}", summary(&members)));
+            let mut lines = table(&members);
+            lines.push(format!("\n{}", summary(&members)));
+            format::show(matches, &json!(members), &lines);
             Ok(())
         }),
         Action::Remove => connection::block_on(async {

@@ -1,5 +1,6 @@
-//! `sampan node`: reboots machines, and locks a lost one out of the cluster.
+//! `sampan node`: lists and reboots machines, and locks a lost one out of the cluster.
 
+pub(crate) mod list;
 mod reboot;
 
 use std::collections::BTreeSet;
@@ -35,6 +36,7 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 actions! {
     enum Action {
+        List = "list",
         Reboot = "reboot",
         RebootWindow = "reboot-window",
         Revoke = "revoke",
@@ -58,9 +60,13 @@ pub(crate) fn cli() -> Command {
             flag(END_SHARED, "Refuse shared identities now, although other nodes of an older version stop working until they are upgraded"),
         ]);
     Command::new("node")
-        .about("Manage the cluster's nodes")
+        .about("List or reboot machines, or lock a lost one out")
         .subcommand_required(true)
         .arg_required_else_help(true)
+        .subcommand(
+            crate::format::with_json(local_command(Action::List.name(), SERVER_OPTIONS))
+                .about("List the machines and their state"),
+        )
         .subcommands(reboot::commands())
         .subcommand(revoke)
 }
@@ -68,6 +74,7 @@ pub(crate) fn cli() -> Command {
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = Action::of(matches)?;
     match action {
+        Action::List => connection::block_on(list::run(matches)),
         Action::Reboot => connection::block_on(reboot::run(matches)),
         Action::RebootWindow => connection::block_on(reboot::window(matches)),
         Action::Revoke => run_revoke(matches),

@@ -14,8 +14,10 @@ use sampan_notify::target::{
 };
 use sampan_notify::{excerpt, state};
 use sampan_types::keys;
+use serde_json::json;
 
 use crate::action::actions;
+use crate::format;
 use crate::options::local_command;
 use crate::{Reported, connection, print};
 
@@ -73,10 +75,10 @@ pub(crate) fn cli() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(add)
-        .subcommand(subcommand(
+        .subcommand(format::with_json(subcommand(
             Action::List,
             "List the targets, and the messages that wait for each",
-        ))
+        )))
         .subcommand(test)
         .subcommand(remove)
         .subcommand(log_lines)
@@ -94,7 +96,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             })
         }
         Action::List => with_targets(&settings()?, async |client, secret| {
-            list(client, &secret).await
+            list(client, &secret, matches).await
         }),
         Action::Test => {
             let settings = settings()?;
@@ -198,7 +200,8 @@ async fn set_log_lines(client: &Client, mut secret: Secret, is_on: bool) -> anyh
     Ok(())
 }
 
-async fn list(client: &Client, secret: &Secret) -> anyhow::Result<()> {
+async fn list(client: &Client, secret: &Secret, matches: &ArgMatches) -> anyhow::Result<()> {
+    let mut objects = Vec::new();
     let ledger = state::load(client).await?;
     let mut rows = vec![["NAME", "KIND", "WAITING", "LAST ERROR"].map(str::to_owned)];
     for (name, target) in target::entries(secret) {
@@ -206,14 +209,16 @@ async fn list(client: &Client, secret: &Secret) -> anyhow::Result<()> {
             Ok(target) => (target.kind.name, ledger.failures.get(name).cloned()),
             Err(error) => ("-", Some(error.to_string())),
         };
-        let waiting = ledger.count_waiting(name).to_string();
+        let waiting = ledger.count_waiting(name);
+        objects.push(json!({"name": name, "kind": kind, "waiting": waiting, "lastError": error}));
         let error = error.unwrap_or_else(|| "-".to_owned());
-        rows.push([name.to_owned(), kind.to_owned(), waiting, error]);
+        rows.push([name.to_owned(), kind.to_owned(), waiting.to_string(), error]);
     }
-    match rows.len() {
-        1 => print::warn(format_args!("sampan: {NO_TARGETS}")),
-        _ => print::table(&rows).iter().for_each(print::say),
+    if objects.is_empty() {
+        print::warn(format_args!("sampan: {NO_TARGETS}"));
+        rows.clear();
     }
+    format::show(matches, &objects.into(), &print::table(&rows));
     Ok(())
 }
 

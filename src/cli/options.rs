@@ -17,7 +17,7 @@ use sampan_installer::data_location;
 use sampan_util::disk;
 
 use self::k3s_sources::K3sSources;
-use crate::print;
+use crate::{format, print};
 
 pub(crate) use self::k3s_sources::export_variables;
 
@@ -203,7 +203,9 @@ fn flags(matches: &ArgMatches, role: Role) -> Vec<(String, String)> {
         let values = matches.get_many::<String>(name).into_iter().flatten();
         values.map(move |value| (name.to_owned(), value.clone()))
     });
-    given.collect()
+    let paths = format::kubeconfig_paths(matches)
+        .map(|path| (format::WRITE_KUBECONFIG.to_owned(), path.clone()));
+    given.chain(paths).collect()
 }
 
 fn sources<'a>(flags: &'a [(String, String)], files: &'a [ConfigFile]) -> Sources<'a> {

@@ -1,7 +1,12 @@
 //! Output of subcommands. Write errors are ignored, so that a closed pipe (`| head`) does not abort an operation.
 
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
+
+/// Whether a person reads the output. A script or a log gets every line, and no colour.
+pub(crate) fn is_terminal() -> bool {
+    io::stdout().is_terminal()
+}
 
 /// Prints a line of the result to standard output.
 pub(crate) fn say(line: impl Display) {

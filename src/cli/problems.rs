@@ -7,6 +7,7 @@ use sampan_check::Report;
 use sampan_config::Settings;
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, check_key};
 use sampan_diagnose::{Layer, LocalNode, Source};
+use serde_json::{Value, json};
 
 use crate::status::ClientConfig;
 
@@ -134,6 +135,26 @@ fn affected(problem: &Problem) -> Option<String> {
         names.push(format!("{} more", problem.affects.len() - MAX_AFFECTED));
     }
     (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// The keys that the JSON of `status` and of `check` share. `problems` is null if the list could not be made.
+pub(crate) fn to_json(list: &Result<ProblemList, String>, own: &Report) -> Value {
+    let finding = |finding: &sampan_check::Finding| {
+        let severity = if finding.severity == sampan_check::Severity::Error {
+            "problem"
+        } else {
+            "warning"
+        };
+        json!({"check": finding.subject, "severity": severity, "message": finding.message})
+    };
+    let known = list.as_ref().ok();
+    json!({
+        "passed": own.passed,
+        "findings": Value::from_iter(own.findings.iter().map(finding)),
+        "problems": known.map(|list| &list.problems),
+        "inProgress": known.map(|list| &list.in_progress),
+        "unchecked": list.as_ref().map_or_else(std::slice::from_ref, |list| &list.unchecked[..]),
+    })
 }
 
 #[cfg(test)]

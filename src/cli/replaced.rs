@@ -15,7 +15,9 @@ use sampan_config::Settings;
 use sampan_types::inventory::Inventory;
 use sampan_volumes::local_storage::inventory;
 use sampan_volumes::local_storage::trash::Trash;
+use serde_json::{Value, json};
 
+use crate::format;
 use crate::options::{Installation, local_command};
 use crate::status::ClientConfig;
 use crate::{confirm, connection, print};
@@ -27,7 +29,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn cli() -> Command {
     let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    local_command("replaced", connection::SERVER_OPTIONS)
+    format::with_json(local_command("replaced", connection::SERVER_OPTIONS))
         .about("List or remove the volumes and stores set aside on this machine")
         .arg(
             Arg::new(PATHS)
@@ -66,8 +68,12 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         )?;
     }
 
+    let is_json = format::is_json(matches) && !matches.get_flag(REMOVE);
+    // With JSON, the lists go here instead of being printed.
+    let mut objects = is_json.then(Vec::new);
     if !found.is_empty() {
         let removable = list(
+            objects.as_mut(),
             &found,
             &Needs::observe(settings, cluster.as_ref())?,
             &own_inventory(settings, cluster.is_some()),
@@ -88,13 +94,17 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         } else if !removable.is_empty() {
             print::warn("To delete them: sudo sampan replaced --remove [PATH...]");
         }
-    } else if errors.is_empty() && !matches.contains_id(PATHS) {
+    } else if !is_json && errors.is_empty() && !matches.contains_id(PATHS) {
         print::say("No replaced data was found on this machine.");
     }
     expiring::list(
+        objects.as_mut(),
         &copies,
         (!matches.contains_id(PATHS)).then(|| Trash::new(&agent_dir)),
     );
+    if let Some(objects) = objects {
+        format::show(matches, &objects.into(), &[]);
+    }
     if matches.get_flag(REMOVE) && matches.contains_id(PATHS) && !copies.is_empty() {
         anyhow::ensure!(
             cluster.is_some_and(|cluster| !cluster.has_hold),
@@ -160,8 +170,13 @@ fn way_back(data: &ReplacedData, inventory: &Inventory) -> String {
     advice.to_owned()
 }
 
-/// Prints the table, and returns the entries that may be removed.
-fn list(found: &[ReplacedData], needs: &Needs<'_>, inventory: &Inventory) -> Vec<ReplacedData> {
+/// Prints the table or fills `objects`, and returns the entries that may be removed.
+fn list(
+    mut objects: Option<&mut Vec<Value>>,
+    found: &[ReplacedData],
+    needs: &Needs<'_>,
+    inventory: &Inventory,
+) -> Vec<ReplacedData> {
     let mut rows = vec![["KIND", "SIZE", "AGE", "PATH", "STATUS", "WAY BACK"].map(String::from)];
     let mut removable = Vec::new();
     for data in found {
@@ -177,6 +192,16 @@ fn list(found: &[ReplacedData], needs: &Needs<'_>, inventory: &Inventory) -> Vec
             status +=
                 "; written to after it was set aside, so it may hold data that is nowhere else";
         }
+        if let Some(objects) = &mut objects {
+            objects.push(json!({
+                "kind": data.kind.name(),
+                "path": data.path.to_string_lossy(),
+                "since": data.since,
+                "bytes": size.bytes,
+                "status": status,
+                "wayBack": way_back(data, inventory),
+            }));
+        }
         rows.push([
             data.kind.name().to_owned(),
             format!("{bound}{}", crate::backup::size(size.bytes)),
@@ -186,7 +211,9 @@ fn list(found: &[ReplacedData], needs: &Needs<'_>, inventory: &Inventory) -> Vec
             way_back(data, inventory),
         ]);
     }
-    print::table(&rows).into_iter().for_each(print::say);
+    if objects.is_none() {
+        print::table(&rows).into_iter().for_each(print::say);
+    }
     removable
 }
 

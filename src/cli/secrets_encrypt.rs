@@ -7,6 +7,7 @@ use sampan_config::Settings;
 use serde_json::Value;
 
 use crate::connection::{self, SERVER_OPTIONS};
+use crate::format;
 use crate::options::local_command;
 use crate::print;
 use crate::status::ClientConfig;
@@ -19,7 +20,7 @@ const K3S_REENCRYPT: &str = "reencrypt";
 const PATH: &str = "/sampan/v1/encryption";
 
 pub(crate) fn cli() -> Command {
-    local_command("secrets-encrypt", SERVER_OPTIONS)
+    format::with_json(local_command("secrets-encrypt", SERVER_OPTIONS))
         .about("Show or rotate the encryption keys")
         .arg(
             Arg::new(ACTION)
@@ -39,8 +40,11 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let action = matches.get_one::<String>(ACTION).map(String::as_str);
     connection::block_on(async {
         match action {
-            Some(STATUS) => status(&transport).await,
+            Some(STATUS) => status(&transport, matches).await,
             Some(ROTATE | K3S_ROTATE | K3S_REENCRYPT) => {
+                if format::is_json(matches) {
+                    print::warn("sampan: warning: -o json has no effect on a rotation");
+                }
                 rotate_on_leader(&transport, &settings).await
             }
             other => anyhow::bail!("unknown action {}", other.unwrap_or_default()),
@@ -65,9 +69,9 @@ async fn request(transport: &HttpsTransport, method: &str, path: &str) -> anyhow
     Ok(serde_json::from_slice(&response)?)
 }
 
-async fn status(transport: &HttpsTransport) -> anyhow::Result<()> {
+async fn status(transport: &HttpsTransport, matches: &ArgMatches) -> anyhow::Result<()> {
     let state = request(transport, "GET", "").await?;
-    report(&state).iter().for_each(print::say);
+    format::show(matches, &state, &report(&state));
     Ok(())
 }
 

@@ -1,8 +1,9 @@
 //! `sampan status`: reports the readiness of the server and all nodes, or on an agent that of its own node.
 
+mod output;
 mod traffic;
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, IsTerminal as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,11 +20,15 @@ use sampan_net::{TcpDialer, Trust};
 use sampan_pki::{CertificateInfo, Identity, PrivateKey};
 use sampan_reboot::command as reboot;
 use sampan_util::disk;
+use serde_json::json;
 
+use self::output::Output;
+use crate::format;
 use crate::options::{Installation, local_command};
 use crate::{print, problems};
 
 const QUIET: &str = "quiet";
+
 /// Options that locate the server and say whether it has a node.
 const SHOWN_OPTIONS: &[&str] = &[
     "data-dir",
@@ -33,30 +38,42 @@ const SHOWN_OPTIONS: &[&str] = &[
 ];
 
 pub(crate) fn cli() -> Command {
-    local_command("status", SHOWN_OPTIONS)
+    format::with_json(local_command("status", SHOWN_OPTIONS))
         .about("Show whether the server and the nodes are ready")
 .long_about("Show whether the server and the nodes are ready, what `sampan check` finds on this machine, and on a server the problems of the cluster")
         .arg(
             Arg::new(QUIET)
                 .long(QUIET)
                 .action(ArgAction::SetTrue)
-                .help("Print nothing; only set the exit code"),
+                .help("Only set the exit code; a script gets the reason of a failure on standard error"),
         )
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let Installation { settings, problems } = Installation::of(matches)?;
+    let installation = Installation::of(matches)?;
     anyhow::ensure!(
-        !sampan_check::needs_root(&settings),
+        !sampan_check::needs_root(&installation.settings),
         "only root can read the state of this machine: run `sudo sampan status`"
     );
     let is_quiet = matches.get_flag(QUIET);
+    let mut out = Output::new(format::is_json(matches) && !is_quiet);
+    let result = report(installation, is_quiet, &mut out);
+    out.finish(&result);
+    // Installers of all versions poll with --quiet, and show why they still wait.
+    if is_quiet && std::io::stderr().is_terminal() {
+        return result.map_err(|_| crate::Reported.into());
+    }
+    result
+}
+
+fn report(installation: Installation, is_quiet: bool, out: &mut Output) -> anyhow::Result<()> {
+    let Installation { settings, problems } = installation;
     for problem in problems.iter().filter(|_| !is_quiet) {
         print::warn(format_args!("sampan: warning: {problem}"));
     }
     if !is_quiet && settings.is_trial {
         let lines = crate::restore::trial::status(&settings.data_dir);
-        lines.iter().for_each(print::say);
+        out.say_all(lines);
     }
     if let Some(problem) = sampan_check::stopped(&settings) {
         anyhow::bail!(problem);
@@ -78,23 +95,22 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let scan = (!is_quiet).then_some(largest_paths as sampan_check::DiskScanner);
     let checked = sampan_check::run(&settings, &is_disabled, &probes, scan);
     let ready_word = (!is_quiet).then(|| problems::ready(&list, &checked));
-    let ready = runtime.block_on(show_readiness(&settings, ready_word));
+    let ready = runtime.block_on(show_readiness(&settings, ready_word, out));
     // A scan of the disk may still run.
     runtime.shutdown_background();
     if !is_quiet {
+        out.record(problems::to_json(&list, &checked));
         let disabled = Disabled::in_effect(&settings);
         for component in disabled.names() {
-            print::say(format_args!("{component}: disabled"));
+            out.say(format_args!("{component}: disabled"));
         }
         let errors = sampan_daemon::manifest_errors(&settings.server_dir());
         for error in errors.iter().filter(|_| !disabled.contains("manifests")) {
-            print::say(format_args!("manifests: {error}"));
+            out.say(format_args!("manifests: {error}"));
         }
-        checked.findings.iter().for_each(print::say);
+        out.say_all(&checked.findings);
         let node = sampan_data_dir::stored_node_name(&settings).unwrap_or_default();
-        problems::lines(&list, &node, &checked)
-            .iter()
-            .for_each(print::say);
+        out.say_all(problems::lines(&list, &node, &checked));
     }
     ready?;
     match checked.errors().next() {
@@ -104,7 +120,11 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 }
 
 /// Fails unless the server and this machine's node are ready. Without a word for that state, it prints nothing.
-async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow::Result<()> {
+async fn show_readiness(
+    settings: &Settings,
+    ready_word: Option<&str>,
+    out: &mut Output,
+) -> anyhow::Result<()> {
     let is_quiet = ready_word.is_none();
     if let Some(problem) = sampan_check::waiting(settings) {
         anyhow::bail!(problem);
@@ -113,9 +133,8 @@ async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow
     // Before readiness: without a quorum this is the explanation. If the server is down, the next request says so.
     if !is_quiet && !client_config.is_agent {
         let members = crate::member::list(&client_config.transport("sampan-status")?).await;
-        crate::member::status(&members.unwrap_or_default())
-            .iter()
-            .for_each(print::say);
+        out.record(json!({"members": members.as_ref().ok()}));
+        out.say_all(crate::member::status(&members.unwrap_or_default()));
     }
     if settings.witness {
         let ready = client_config
@@ -125,18 +144,18 @@ async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow
         ready
             .context("the witness is not ready: it has no quorum, or cannot write; see its log")?;
         if !is_quiet {
-            print::say("witness: ready");
+            out.say("witness: ready");
         }
         return Ok(());
     }
     let shows_tunnels = !is_quiet && !Disabled::in_effect(settings).contains("tunnel");
     if shows_tunnels && !settings.disable_agent {
-        tunnel_status(settings).iter().for_each(print::say);
+        out.say_all(tunnel_status(settings));
     }
     let (health, nodes) = fetch_health(&client_config).await?;
     if settings.is_trial {
         // Its nodes and backups are the real cluster's.
-        ready_word.inspect(|word| print::say(format_args!("server: {word}")));
+        ready_word.inspect(|word| out.say(format_args!("server: {word}")));
         return Ok(());
     }
     if let Some(why) = (health.lines()).find_map(|line| line.strip_prefix("[-]etcd-quota failed: "))
@@ -149,42 +168,35 @@ async fn show_readiness(settings: &Settings, ready_word: Option<&str>) -> anyhow
     };
     let report = Report::of(&health, &nodes, &own, ready_word.unwrap_or_default());
     if !is_quiet {
-        report.print();
-        nodes
-            .iter()
-            .filter_map(reboot::pending)
-            .for_each(print::say);
+        out.record(json!({"nodes": Vec::from_iter(nodes.iter().map(crate::node::list::to_json))}));
+        out.say_all(&report.lines);
+        out.say_all(nodes.iter().filter_map(reboot::pending));
     }
     if !is_quiet {
         let client = Client::new(Arc::new(client_config.transport("sampan-status")?));
-        traffic::lines(&client, &nodes, client_config.is_agent)
-            .await
-            .iter()
-            .for_each(print::say);
+        out.say_all(traffic::lines(&client, &nodes, client_config.is_agent).await);
     }
     // A server that has not been restarted since an upgrade has no such list.
     if shows_tunnels
         && !client_config.is_agent
         && let Ok(tunnels) = list_tunnels(&client_config).await
     {
-        tunnel_lines(&tunnels, &nodes, &own)
-            .iter()
-            .for_each(print::say);
+        out.say_all(tunnel_lines(&tunnels, &nodes, &own));
     }
     if !is_quiet && !client_config.is_agent {
         let client = sampan_client::Client::new(std::sync::Arc::new(
             client_config.transport("sampan-status")?,
         ));
         let identities = crate::node::status(&client, settings, &nodes).await;
-        identities.iter().for_each(print::say);
-        reboot::status(&client).await.iter().for_each(print::say);
+        out.say_all(identities);
+        out.say_all(reboot::status(&client).await);
         let rotation = crate::certificate::unfinished_rotation(settings);
         if let Some(line) = rotation.unwrap_or_else(|error| Some(format!("unknown: {error:#}"))) {
-            print::say(format_args!("certificates: {line}"));
+            out.say(format_args!("certificates: {line}"));
         }
-        match crate::volume::status(client, settings).await {
-            Ok(lines) => lines.iter().for_each(print::say),
-            Err(error) => print::say(format_args!("backup: unknown: {error:#}")),
+        match crate::volume::status(client, settings, out.is_brief()).await {
+            Ok(lines) => out.say_all(lines),
+            Err(error) => out.say(format_args!("backup: unknown: {error:#}")),
         }
     }
     if !settings.disable_agent && !report.is_ready {
@@ -215,11 +227,14 @@ pub(crate) struct ClientConfig {
 /// A file of the node. The error is a [`disk::Error`] if the file is at fault, and not the caller.
 fn read_own_file(path: &Path) -> anyhow::Result<String> {
     std::fs::read_to_string(path).or_else(|cause| match cause.kind() {
-        ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied => Err(cause)
-            .context(format!(
-                "cannot read {}: has sampan been started with this --data-dir, and are you root?",
-                path.display()
-            )),
+        ErrorKind::PermissionDenied => Err(anyhow::anyhow!(
+            "run this with sudo: only root can read {}",
+            path.display()
+        )),
+        ErrorKind::NotFound | ErrorKind::NotADirectory => Err(cause).context(format!(
+            "cannot read {}. Run `sudo sampan install` first, or give the right --data-dir",
+            path.display()
+        )),
         _ => Err(disk::Error::unreadable(path, cause).into()),
     })
 }
@@ -395,16 +410,10 @@ impl Report {
         }
         report
     }
-
-    fn print(&self) {
-        for line in &self.lines {
-            print::say(line);
-        }
-    }
 }
 
 /// What a node lacks, for which it evicts Pods and takes no new ones.
-fn pressure(node: &Node) -> Option<&'static str> {
+pub(crate) fn pressure(node: &Node) -> Option<&'static str> {
     let conditions = node.status.as_ref()?.conditions.iter().flatten();
     let mut holding = conditions.filter(|one| one.status == "True");
     holding.find_map(|one| match one.type_.as_str() {
@@ -416,7 +425,7 @@ fn pressure(node: &Node) -> Option<&'static str> {
 }
 
 /// A heartbeat before `since` does not count.
-fn readiness(node: &Node, since: Option<i64>) -> (bool, String) {
+pub(crate) fn readiness(node: &Node, since: Option<i64>) -> (bool, String) {
     let conditions = node
         .status
         .iter()

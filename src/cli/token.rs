@@ -12,9 +12,11 @@ use sampan_config::Settings;
 use sampan_config::units;
 use sampan_pki::JoinToken;
 use serde_json::Value;
+use serde_json::json;
 
 use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
+use crate::format;
 use crate::options::local_command;
 use crate::print;
 
@@ -50,7 +52,7 @@ pub(crate) fn cli() -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Print the command that installs an agent from this server, instead of the token alone"),
         ]);
-    let list = local_command(Action::List.name(), SERVER_OPTIONS)
+    let list = format::with_json(local_command(Action::List.name(), SERVER_OPTIONS))
         .about("List the tokens, without their secrets");
     let delete = local_command(Action::Delete.name(), SERVER_OPTIONS)
         .about("Delete tokens; nodes that joined with them keep working")
@@ -86,7 +88,12 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             Action::List => {
                 let tokens = bootstrap_token::list(&client).await;
                 let tokens = tokens.context("failed to list the tokens")?;
-                table(&tokens, Timestamp::now()).iter().for_each(print::say);
+                let objects = tokens.iter().map(|token| json!({"id": token.id, "expires": token.expires, "description": token.description}));
+                format::show(
+                    matches,
+                    &objects.collect(),
+                    &table(&tokens, Timestamp::now()),
+                );
                 Ok(())
             }
         }

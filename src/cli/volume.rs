@@ -593,11 +593,15 @@ impl Invocation<'_> {
 }
 
 /// For `sampan status`.
-pub(crate) async fn status(client: Client, settings: &Settings) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn status(
+    client: Client,
+    settings: &Settings,
+    is_brief: bool,
+) -> anyhow::Result<Vec<String>> {
     let config = Config::load(&client).await?;
     let operator =
         Operator::without_retries(client, settings.clone(), Arc::new(Terminal::new(false)));
-    let mut lines = report::status_lines(&config, &operator.volumes().await?);
+    let mut lines = report::status_lines(&config, &operator.volumes().await?, is_brief);
     if config.policy().is_some() {
         let uncovered = operator.uncovered().await?;
         lines.extend(

@@ -7,7 +7,7 @@ use sampan_diagnose::{Diagnosis, Layer, Source, Subject, Url};
 use serde_json::json;
 
 use crate::cluster_access::{self, Access, NAMESPACE};
-use crate::print;
+use crate::{colour, print};
 
 const OBJECT: &str = "KIND/NAME";
 const OUTPUT: &str = "output";
@@ -98,7 +98,7 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
         .is_some_and(|format| format == "json");
     let show = |text: String, json: serde_json::Value| match is_json {
         true => print::say(format_args!("{json:#}")),
-        false => print::say(text),
+        false => colour::say(text),
     };
     let namespace = matches.get_one::<String>(NAMESPACE);
     let words = matches.get_many::<String>(OBJECT);

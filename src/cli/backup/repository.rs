@@ -21,6 +21,7 @@ use sampan_volumes_backup::repository::snapshot::CLUSTER;
 use sampan_volumes_backup::repository::{
     Repository, cluster, if_set_up, offsite, owner_password, setup,
 };
+use serde_json::{Value, json};
 
 use super::{Action, first_line, path_argument, relative, size};
 use crate::connection::{self, SERVER_OPTIONS};
@@ -407,9 +408,10 @@ pub(crate) async fn upload(settings: &Settings, capture: Capture) -> anyhow::Res
     result.context("cannot upload the cluster's backup")
 }
 
-pub(super) async fn list(settings: &Settings) -> anyhow::Result<()> {
+/// The cluster's snapshots, each as JSON and as a line of text.
+pub(super) async fn list(settings: &Settings) -> anyhow::Result<Vec<(Value, String)>> {
     let Some(address) = address(settings).await else {
-        return Ok(());
+        return Ok(Vec::new());
     };
     let restic = Restic::new(
         Repository::load(&client(settings)?).await?,
@@ -420,20 +422,22 @@ pub(super) async fn list(settings: &Settings) -> anyhow::Result<()> {
     if let Some(warning) = listing.warning() {
         warn(&warning);
     }
+    let mut rows = Vec::new();
     for one in listing
         .restorable()
         .iter()
         .filter(|one| one.host == CLUSTER)
     {
-        print::say(format_args!(
+        let line = format!(
             "{address} snapshot {}  {}, {:.0} ({})",
             one.short_id(),
             size(one.bytes),
             one.time,
             relative(one.time, jiff::Timestamp::now())
-        ));
+        );
+        rows.push((json!({"repository": address, "snapshot": one.id, "bytes": one.bytes, "time": one.time}), line));
     }
-    Ok(())
+    Ok(rows)
 }
 
 pub(super) fn warn_of_old_restic() {

@@ -69,7 +69,7 @@ fn print_ca(ca: &HomeCa) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn fetch(settings: &Settings) -> anyhow::Result<Vec<HostStatus>> {
+pub(super) fn fetch(settings: &Settings) -> anyhow::Result<Vec<HostStatus>> {
     let client = client(settings)?;
     connection::block_on(async {
         let map = client.get_opt::<ConfigMap>(Some(NAMESPACE), NAME);
@@ -94,13 +94,8 @@ fn status(host: &HostStatus, now: i64) -> &'static str {
     }
 }
 
-/// Returns how many hosts have a certificate that is invalid, or that cannot be issued or renewed.
-pub(super) fn print_hosts(settings: &Settings) -> usize {
-    let hosts = fetch(settings).unwrap_or_else(|error| {
-        let error = sampan_util::chain(&*error);
-        print::warn(format_args!("the ingress's hosts are left out: {error}"));
-        Vec::new()
-    });
+/// Appends the hosts to `lines`. Returns how many have a certificate that is invalid, or that cannot be issued or renewed.
+pub(super) fn describe(hosts: &[HostStatus], lines: &mut Vec<String>) -> usize {
     if hosts.is_empty() {
         return 0;
     }
@@ -108,7 +103,7 @@ pub(super) fn print_hosts(settings: &Settings) -> usize {
     let when = |seconds: Option<i64>| Some(relative(Timestamp::from_second(seconds?).ok()?, now));
     let mut rows = vec![["HOST", "ISSUER", "SECRET", "EXPIRES", "STATUS"].map(str::to_owned)];
     let mut reasons = Vec::new();
-    for host in &hosts {
+    for host in hosts {
         rows.push([
             host.host.clone(),
             host.issuer.clone(),
@@ -122,10 +117,10 @@ pub(super) fn print_hosts(settings: &Settings) -> usize {
             reasons.push(format!("{}: {}", host.host, parts.join("; ")));
         }
     }
-    print::say("");
-    print::table(&rows).iter().for_each(print::say);
+    lines.push(String::new());
+    lines.extend(print::table(&rows));
     if !reasons.is_empty() {
-        print::say(format_args!("\n{}", reasons.join("\n")));
+        lines.push(format!("\n{}", reasons.join("\n")));
     }
     let fails =
         |host: &&HostStatus| host.state.is_failure() || status(host, now.as_second()) == EXPIRED;

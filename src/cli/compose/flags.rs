@@ -235,7 +235,7 @@ fn ps() -> Command {
         flag("all", "Also list those that have finished").short('a'),
         flag("quiet", "Print only the names of the Pods").short('q'),
         flag("services", "Print only the names of the services"),
-        format(["table", "json"]),
+        format(["table", "json"]).short('o').alias("output"),
         without_effect("no-trunc"),
     ])
 }

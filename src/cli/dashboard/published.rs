@@ -13,11 +13,13 @@ use sampan_config::Settings;
 use sampan_config::units;
 use sampan_dashboard::published::state::{self, Device, DeviceState};
 use sampan_dashboard::published::{Error, check_host, check_range, objects};
+use serde_json::json;
 
 use super::qr;
 use crate::action::actions;
 use crate::backup::relative;
 use crate::connection::{self, SERVER_OPTIONS};
+use crate::format;
 use crate::options::local_command;
 use crate::print;
 
@@ -72,7 +74,7 @@ pub(super) fn subcommands() -> [Command; 5] {
             device.clone().help("A name for the device, such as phone"),
             ttl,
         ]),
-        command(Action::Devices, "List the paired devices"),
+        format::with_json(command(Action::Devices, "List the paired devices")),
         command(Action::Revoke, "Log a device out, or cancel its link")
             .arg(device.help("The device's name")),
         command(
@@ -115,9 +117,11 @@ pub(super) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             }
             Action::Devices => {
                 let devices = state::read(&client).await?.devices;
-                table(&devices, Timestamp::now())
-                    .iter()
-                    .for_each(print::say);
+                format::show(
+                    matches,
+                    &devices.iter().map(to_json).collect(),
+                    &table(&devices, Timestamp::now()),
+                );
             }
         }
         Ok(())
@@ -202,4 +206,17 @@ fn table(devices: &[Device], now: Timestamp) -> Vec<String> {
     let mut rows = vec![["DEVICE", "STATE"].map(str::to_owned)];
     rows.extend(devices.iter().map(row));
     print::table(&rows)
+}
+
+/// A device without its credential.
+fn to_json(device: &Device) -> serde_json::Value {
+    let time = |seconds| Timestamp::from_second(seconds).ok();
+    match device.state {
+        DeviceState::Paired { since } => {
+            json!({"name": device.name, "paired": true, "since": time(since)})
+        }
+        DeviceState::Invited { expires } => {
+            json!({"name": device.name, "paired": false, "expires": time(expires)})
+        }
+    }
 }

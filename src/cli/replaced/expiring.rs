@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes_backup::update::copy::{LocalCopy, Upload};
+use serde_json::{Value, json};
 
 use crate::{confirm, print};
 
@@ -15,10 +16,18 @@ pub(super) fn update_copies(agent_dir: &Path) -> anyhow::Result<Vec<LocalCopy>> 
     Ok(copies)
 }
 
-/// Prints a table of them, if there are any.
-pub(super) fn list(copies: &[LocalCopy], trash: Option<Trash>) {
+/// Prints a table of them, if there are any, or fills `objects`.
+pub(super) fn list(
+    mut objects: Option<&mut Vec<Value>>,
+    copies: &[LocalCopy],
+    trash: Option<Trash>,
+) {
     let mut rows = vec![["KIND", "AGE", "PATH", "STATUS", "WAY BACK"].map(String::from)];
     let mut add = |kind: &str, since: Timestamp, path: &PathBuf, status: &str, command: String| {
+        if let Some(objects) = &mut objects {
+            objects.push(json!({"kind": kind, "path": path.to_string_lossy(), "since": since, "status": status, "wayBack": command}));
+            return;
+        }
         let age =
             sampan_api::table::human_duration(Timestamp::now().duration_since(since).as_secs());
         rows.push(

@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 use crate::backup::{relative, size};
 use crate::print;
 
+/// The state of a volume that needs no attention.
+const OK: &str = "ok";
+
 fn last_success(status: &Status) -> String {
     status.last_success.map_or_else(
         || "never".to_owned(),
@@ -31,14 +34,14 @@ fn state(volume: &Volume, frequency: Frequency) -> String {
         _ if frequency == Frequency::Never => "opted out".to_owned(),
         (_, Some(error), _) => format!("FAILED ({}x): {error}", status.failures),
         (.., Some(warning)) => format!("live: {warning}"),
-        _ if status.last_success.is_none() => "no snapshot yet".to_owned(),
-        _ => "ok".to_owned(),
+        _ if status.last_success.is_none() => "waits for its first backup".to_owned(),
+        _ => OK.to_owned(),
     };
     let text = match status
         .newer_snapshot
         .filter(|_| frequency != Frequency::Never)
     {
-        Some(newer) if text == "ok" => format!(
+        Some(newer) if text == OK => format!(
             "BEHIND: {}",
             newer.advice(&volume.claim.namespace, &volume.claim.name)
         ),
@@ -213,8 +216,12 @@ pub(super) fn restored_lines(one: &RestoredVolume) -> Vec<String> {
         .collect()
 }
 
-/// For `sampan status`.
-pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> Vec<String> {
+/// For `sampan status`. With `is_brief`, the volumes that are in order share one line.
+pub(crate) fn status_lines(
+    config: &Config,
+    volumes: &[(Volume, Frequency)],
+    is_brief: bool,
+) -> Vec<String> {
     let failed = |job: ClusterJob| {
         Some(format!(
             "backup: FAILED: {}: {}",
@@ -250,8 +257,29 @@ pub(crate) fn status_lines(config: &Config, volumes: &[(Volume, Frequency)]) -> 
             last_success(&config.status(ClusterJob::Offsite))
         )
     }));
-    lines.extend(volumes.iter().map(|(volume, frequency)| {
+    let (in_order, listed): (Vec<_>, Vec<_>) = volumes
+        .iter()
+        .partition(|(volume, frequency)| is_brief && state(volume, *frequency) == OK);
+    if let Some(oldest) = in_order
+        .iter()
+        .filter_map(|(volume, _)| volume.status().last_success)
+        .min()
+    {
+        lines.push(format!(
+            "volumes: {} backed up, the oldest backup {}",
+            in_order.len(),
+            relative(oldest, Timestamp::now())
+        ));
+    }
+    lines.extend(listed.into_iter().map(|(volume, frequency)| {
         let status = volume.status();
+        if status.last_success.is_none() {
+            return format!(
+                "volume {}: {}",
+                volume.claim_name(),
+                state(volume, *frequency)
+            );
+        }
         format!(
             "volume {}: size {}, last snapshot {}, {}",
             volume.claim_name(),

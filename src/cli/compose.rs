@@ -1,6 +1,7 @@
 //! `sampan compose`: turns the flags into calls of the `compose` crate, and prints the results.
 
 mod flags;
+mod list;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
@@ -100,6 +101,7 @@ impl Invocation<'_> {
     fn run(&self) -> anyhow::Result<()> {
         match self.action {
             Action::Config => self.config(),
+            Action::List => self.connect("", None),
             Action::Convert if !self.flag("inspect-images") => self.convert_offline(),
             Action::Up | Action::Run | Action::Pull | Action::Convert => {
                 let project = self.load()?.project;
@@ -225,6 +227,7 @@ impl Invocation<'_> {
                     )
                     .await?);
             }
+            Action::List => return list::lines(self.arguments, self.is_json()).await,
             Action::Ps => return Ok(self.ps_lines(session.ps(project, &self.services()).await?)),
             Action::Logs => session.logs(project, &self.log_options()).await?,
             Action::Exec => {
@@ -465,10 +468,14 @@ impl Invocation<'_> {
                 (state, "") => state.to_string(),
                 (state, health) => format!("{state} ({health})"),
             };
+            let image = match row.image.split_once('@') {
+                Some((name, _)) if !self.flag("no-trunc") => name.to_owned(),
+                _ => row.image,
+            };
             table.push([
                 row.name,
                 row.service,
-                row.image,
+                image,
                 status,
                 row.restarts.to_string(),
                 row.node,

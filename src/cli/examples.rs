@@ -205,6 +205,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("compose stop", &["sudo sampan compose stop web"]),
     ("compose start", &["sudo sampan compose start web"]),
     ("compose restart", &["sudo sampan compose restart web"]),
+    ("compose list", &["sudo sampan compose list"]),
     ("compose ps", &["sudo sampan compose ps -a"]),
     ("compose logs", &["sudo sampan compose logs -f --tail 20 web"]),
     ("compose exec", &["sudo sampan compose exec web sh", "sudo sampan compose exec -T db pg_dumpall -U postgres >dump.sql"]),

@@ -33,6 +33,7 @@ actions! {
         Stop = "stop",
         Start = "start",
         Restart = "restart",
+        List = "list",
         Ps = "ps",
         Logs = "logs",
         Exec = "exec",
@@ -55,7 +56,6 @@ const MISSING_COMMANDS: &[(&[&str], &str)] = &[
     (&["attach", "top"], "use `sampan compose exec SERVICE COMMAND` in a running service"),
     (&["images", "port"], "use `sampan compose ps`"),
     (&["scale"], NO_SCALE),
-    (&["ls"], "each project is a namespace: use `sampan kubectl get namespaces`"),
     (&["cp", "export"], "use `sampan kubectl cp -n PROJECT`"),
     (&["events"], "use `sampan kubectl events -n PROJECT`"),
     (&["stats"], "use `sampan kubectl top pods -n PROJECT`"),
@@ -120,6 +120,7 @@ pub(crate) fn cli() -> Command {
             stop(),
             start(),
             restart(),
+            list(),
             ps(),
             logs(),
             exec(),
@@ -229,6 +230,13 @@ fn restart() -> Command {
     ])
 }
 
+fn list() -> Command {
+    subcommand(Action::List, "List all projects, also those that are down").args([
+        format(["table", "json"]).short('o').alias("output"),
+        without_effect("all").short('a'),
+    ])
+}
+
 fn ps() -> Command {
     subcommand(Action::Ps, "List the project's containers").args([
         services(),
@@ -236,7 +244,7 @@ fn ps() -> Command {
         flag("quiet", "Print only the names of the Pods").short('q'),
         flag("services", "Print only the names of the services"),
         format(["table", "json"]).short('o').alias("output"),
-        without_effect("no-trunc"),
+        flag("no-trunc", "Show the digests of images too"),
     ])
 }
 

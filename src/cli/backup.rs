@@ -30,10 +30,11 @@ use crate::status::ClientConfig;
 pub(crate) const FILE: &str = "FILE";
 const OUTPUT: &str = "output";
 const PASSPHRASE_FILE: &str = "passphrase-file";
-pub(crate) const NO_VOLUMES: &str = "Volume data is not included in the file; `sampan backup setup` backs up local-path and replicated volumes.";
+pub(crate) const NO_VOLUMES: &str = "Volume data is not included in the file. To back up your apps' data too, run `sampan backup setup` once, and then `sampan backup now`.";
 
 actions! {
     enum Action {
+        Now = "now",
         List = "list",
         Verify = "verify",
         Rehearse = "rehearse",
@@ -45,22 +46,25 @@ actions! {
 }
 
 pub(crate) fn cli() -> Command {
+    let now = local_command(Action::Now.name(), SERVER_OPTIONS)
+        .about("Back up everything to the repository: the cluster and the apps' volumes");
     let list = format::with_json(local_command(
         Action::List.name(),
         &["data-dir", "etcd-snapshot-dir"],
     ))
     .about("List the cluster's backups in the backup directory and the repository");
+    let [setup, check, prune] = repository::subcommands();
     let verify = Command::new(Action::Verify.name())
-        .about("Rehearse a restore in a temporary directory")
+        .about("Test one backup file by restoring it in a temporary directory")
         .args([file_argument(), passphrase_argument()]);
     local_command("backup", &[SERVER_OPTIONS, &["etcd-snapshot-dir"]].concat())
-        .about("Back up the cluster, or set up and manage backups")
-.long_about("Back up this server's objects, keys, tokens, configuration and manifests, also to the repository if one is set up")
+        .about("Set up backups, take one now, or test them")
+.long_about("Set up backups, take one now, or test them. Without a command, this writes the cluster's objects, keys and configuration to a file, and leaves out the apps' volumes")
         // Here -o is not k3s's --write-kubeconfig.
         .mut_arg("write-kubeconfig", |argument| argument.short(None))
         .args([output_argument("a new file in the backup directory"), passphrase_argument()])
         .args_conflicts_with_subcommands(true)
-        .subcommands([list, verify, rehearse::cli(), offsite::cli()]).subcommands(repository::subcommands())
+        .subcommands([setup, now, list, offsite::cli(), rehearse::cli(), check, verify, prune])
 }
 
 fn path_argument(name: &'static str) -> Arg {
@@ -93,6 +97,14 @@ pub(crate) fn output(matches: &ArgMatches) -> anyhow::Result<Option<PathBuf>> {
         "cannot write {name}: there is no directory {}",
         directory.display()
     );
+    if ["json", "yaml", "text"]
+        .iter()
+        .any(|format| path == Path::new(format))
+    {
+        print::warn(format_args!(
+            "sampan: warning: here -o names a file, not a format, so this writes ./{name}"
+        ));
+    }
     let mut start = Vec::new();
     if disk::is_file(path)? {
         File::open(path)?.take(32).read_to_end(&mut start)?;
@@ -157,6 +169,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = Action::of(matches)?;
     let settings = || connection::settings(matches);
     match action {
+        Action::Now => crate::volume::back_up_everything(matches),
         Action::Verify => verify(matches),
         Action::List => {
             let settings = settings()?;
@@ -233,7 +246,7 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
         if let Some(address) = address {
             repository::upload(&settings, capture).await?;
             print::say(format_args!(
-                "uploaded it to {address}; `sampan volume backup` uploads the volumes too"
+                "uploaded it to {address}; `sampan backup now` uploads the volumes too"
             ));
         }
         Ok(())

@@ -252,6 +252,15 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, &'static str> {
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = Action::of(matches)?;
+    run_action(action, matches)
+}
+
+/// `sampan backup now`, which is `sampan volume backup` without a claim.
+pub(crate) fn back_up_everything(matches: &ArgMatches) -> anyhow::Result<()> {
+    run_action(Action::Backup, matches)
+}
+
+fn run_action(action: Action, matches: &ArgMatches) -> anyhow::Result<()> {
     let settings = match action {
         Action::List | Action::Snapshots => connection::settings_for_trial_too(matches)?,
         _ => connection::settings(matches)?,
@@ -334,7 +343,11 @@ impl Invocation<'_> {
 
     fn claims(&self) -> Vec<ObjectKey> {
         let names = std::collections::BTreeSet::from_iter(
-            self.matches.get_many::<String>(CLAIM).into_iter().flatten(),
+            self.matches
+                .try_get_many::<String>(CLAIM)
+                .unwrap_or_default()
+                .into_iter()
+                .flatten(),
         );
         names.into_iter().map(|name| self.key(name)).collect()
     }
@@ -443,7 +456,7 @@ impl Invocation<'_> {
                 "namespace {namespace} has no local-path volume to back up"
             );
         }
-        let (captured, mut errors) = if self.matches.get_flag(AS_NEWEST) {
+        let (captured, mut errors) = if !claims.is_empty() && self.matches.get_flag(AS_NEWEST) {
             self.operator.back_up_as_newest(&claims).await?
         } else {
             self.operator.back_up(&claims).await?
@@ -475,11 +488,19 @@ impl Invocation<'_> {
         errors
             .iter()
             .for_each(|error| print::warn(format_args!("sampan: {error}")));
-        if errors.is_empty() {
-            Ok(())
-        } else {
-            Err(Reported.into())
+        anyhow::ensure!(errors.is_empty(), Reported);
+        if claims.is_empty() {
+            let noun = if captured.len() == 1 {
+                "volume"
+            } else {
+                "volumes"
+            };
+            self.terminal.note(&format!(
+                "Backed up the cluster and {} {noun}.",
+                captured.len()
+            ));
         }
+        Ok(())
     }
 
     async fn snapshots(&self) -> anyhow::Result<()> {

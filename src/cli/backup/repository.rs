@@ -69,7 +69,7 @@ pub(super) fn subcommands() -> [Command; 3] {
             .ok_or("expected whole days, such as 30 or 4w")
     };
     let setup = local_command(Action::Setup.name(), SERVER_OPTIONS)
-        .about("Back up the cluster and all local-path and replicated volumes to a restic repository from now on")
+        .about("Choose where backups go, and take them on a schedule from now on")
         .arg(Arg::new(REPOSITORY).help(
             "A directory, sftp:USER@HOST:PATH, s3:https://HOST/BUCKET or rest:https://HOST/PATH; credentials come from \
              AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or RESTIC_REST_USERNAME and RESTIC_REST_PASSWORD [default: the current one]",
@@ -337,7 +337,7 @@ fn apply_options(policy: &mut Policy, matches: &ArgMatches) -> anyhow::Result<()
 /// Says what is backed up from now on, and what the nodes need for that.
 fn announce(restic: &Restic, settings: &Settings) {
     print::say(
-        "The cluster and all local-path and replicated volumes are now backed up on the schedule; `sampan volume backup` does it at once.\n\
+        "The cluster and its volumes are now backed up on a schedule. Take the first backup with `sampan backup now`.\n\
          Every node can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
     );
     match restic.repository.directory() {

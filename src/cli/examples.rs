@@ -21,7 +21,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "sudo sampan server --cluster-init --token SECRET",
         "sudo sampan server --server https://192.168.1.10:6443 --token SECRET",
         "# Validate a configuration file",
-        "sudo sampan server --config ./config.yaml --check",
+        "sudo sampan server --config ./config.yaml --dry-run",
     ]),
     ("agent", &[
         "# Join in the foreground; `sampan install agent` makes a service of it",
@@ -220,7 +220,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "# Every machine, from a release directory",
         "sudo sampan upgrade --cluster ./release",
         "# Check that this machine can be upgraded",
-        "sudo sampan upgrade ./release --check",
+        "sudo sampan upgrade ./release --dry-run",
     ]),
     ("certificate", &["sudo sampan certificate check", "sudo sampan certificate home-ca >home-ca.crt"]),
     ("certificate check", &["sudo sampan certificate check"]),
@@ -250,7 +250,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ]),
     ("migrate", &[
         "# List what carries over, then migrate",
-        "sudo sampan migrate --check",
+        "sudo sampan migrate --dry-run",
         "sudo sampan migrate",
         "# On each other machine of the cluster",
         "sudo sampan migrate --join https://192.168.1.10:6443",

@@ -15,9 +15,11 @@ use sampan_installer::{Error, Outcome, PreviousInstallation, Refusal, Upgrade};
 
 use crate::{options, print, tools};
 
+const DRY_RUN: &str = "--dry-run";
 const WORDS: &str = "OPTIONS";
 const DETAILS: &str = "\
 The options of the previous installation are kept unless given again; --NAME= removes one.
+--dry-run checks the options and says what would be installed.
 
 Environment:
   SAMPAN_URL, SAMPAN_TOKEN
@@ -52,6 +54,8 @@ pub(crate) fn cli() -> Command {
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let words = matches.get_many::<String>(WORDS).into_iter().flatten();
     let mut words: Vec<&str> = words.map(String::as_str).collect();
+    // It may stand before the role.
+    words.sort_by_key(|word| *word == DRY_RUN);
     let named = words.first().and_then(|word| parse_role(word));
     words.drain(..usize::from(named.is_some()));
     if let Some(word) = words.iter().find(|word| matches!(**word, "-h" | "--help")) {
@@ -77,10 +81,12 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
     let exec = k3s::exec_words(&caller)?;
     let exec_role = exec.first().and_then(|word| parse_role(word));
     let exec = exec.iter().skip(usize::from(exec_role.is_some()));
-    let words: Vec<&str> = exec
+    let mut words: Vec<&str> = exec
         .map(String::as_str)
         .chain(words.iter().copied())
         .collect();
+    let is_dry_run = words.contains(&DRY_RUN);
+    words.retain(|word| *word != DRY_RUN);
     let host = k3s::Host::inspect(&expected_data_dir(&words))?;
     let is_k3s_mode = k3s::applies(&caller, &previous, &host)?;
     let default_role = k3s::default_role(&caller, &previous).filter(|_| is_k3s_mode);
@@ -169,6 +175,24 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
     {
         return Err(Refusal::NoRole.into());
     }
+    if is_dry_run {
+        sampan_installer::check(
+            &config,
+            &settings,
+            &caller,
+            &previous,
+            k3s_mode.as_ref(),
+            &mut report,
+        )?;
+        let flags = String::from_iter(config.arguments.flags.iter().map(|flag| format!(" {flag}")));
+        report(format!(
+            "would install this executable and start the service as `sampan {}{flags}`. Nothing was changed.",
+            role_name(role)
+        ));
+        return Ok(());
+    }
+    let is_known_to_owner =
+        settings.write_kubeconfig.exists() && previous.arguments.is_some() && print::is_terminal();
     let replaces = Upgrade::executable_of(&settings.data_dir) != std::env::current_exe().ok();
     let man_page = crate::completion::render("man").unwrap_or_default();
     let outcome = sampan_installer::install(
@@ -185,6 +209,7 @@ pub(crate) fn install(named: Option<Role>, words: &[&str]) -> Result<(), Error> 
     }
     match outcome {
         Outcome::NotStarted => report("installed, not started".to_owned()),
+        Outcome::Ready if is_known_to_owner && !settings.is_trial => report("ready".to_owned()),
         Outcome::Ready => report(format!("ready{}", next_steps(role, &settings))),
         Outcome::AwaitsCni => report(format!(
             "the API serves, and the node becomes Ready once you have installed a CNI plugin{}",
@@ -325,6 +350,8 @@ fn next_steps(role: Role, settings: &Settings) -> String {
         ".
 
 {first_step}
+Run an app, in the directory of its Compose file:
+  sudo sampan compose up
 With other tools, as root:
   export KUBECONFIG={kubeconfig}
 As another user:

@@ -52,7 +52,7 @@ pub(crate) fn cli() -> Command {
         .about("Take over this machine's k3s")
 .long_about("Take over this machine's k3s with its objects, credentials, volumes and images; k3s's files stay untouched")
         .args([
-            switch(CHECK).help("List what carries over and what does not, and change nothing"),
+            crate::options::dry_run(CHECK).help("List what carries over and what does not, and change nothing"),
             switch(NO_START).help("Write Sampan's files, leave k3s running, and print the remaining steps"),
             switch(SKIP_IMAGES).help("Do not copy images; they are pulled again"),
             valued(SET, "NAME=VALUE").action(ArgAction::Append).value_parser(assignment).help("Give Sampan this option instead of k3s's; NAME= removes it. Repeat it for a list"),

@@ -87,12 +87,17 @@ pub(crate) fn local_command(name: &'static str, own: &[&str]) -> Command {
     strict_command(name, Role::Server).mut_args(shown)
 }
 
-/// `--check`: validates the options and exits.
+/// `--dry-run`: validates the options and exits.
 pub(crate) fn check_only() -> Arg {
-    Arg::new(CHECK)
-        .long(CHECK)
+    dry_run(CHECK).help("Validate the configuration and exit without changing anything")
+}
+
+/// The preview of a command whose released versions call it `--check`.
+pub(crate) fn dry_run(id: &'static str) -> Arg {
+    Arg::new(id)
+        .long("dry-run")
+        .alias(CHECK)
         .action(ArgAction::SetTrue)
-        .help("Validate the configuration and exit without changing anything")
 }
 
 pub(crate) fn is_check_only(matches: &ArgMatches) -> bool {

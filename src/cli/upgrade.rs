@@ -57,7 +57,7 @@ pub(crate) fn cli() -> Command {
             switch(RUNTIME)
                 .conflicts_with(CLUSTER)
                 .help("Switch this machine from the host's containerd and runc to those of the release, also for later upgrades"),
-            switch(CHECK)
+            crate::options::dry_run(CHECK)
                 .help("Verify the new executable, the quorum and this node's health, but do not upgrade"),
             Arg::new(SHA256)
                 .long(SHA256)

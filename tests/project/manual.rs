@@ -78,7 +78,7 @@ impl Call {
     fn competes_with_the_service(&self) -> bool {
         let has = |flag: &str| self.arguments.iter().any(|word| word == flag);
         let is_a_role = matches!(&*self.arguments[0], "server" | "agent");
-        let exits = has("--check") || has("--cluster-reset");
+        let exits = has("--dry-run") || has("--check") || has("--cluster-reset");
         self.context == Context::Recipe && is_a_role && !exits && !has("--data-dir")
     }
 }

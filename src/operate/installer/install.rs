@@ -90,25 +90,7 @@ pub fn install(
     };
     let running = std::env::current_exe().map_err(Error::io("resolve", "/proc/self/exe"))?;
     let data_dir = absolute(&settings.data_dir)?;
-    data_disk::check(&data_dir).map_err(Refusal::DataDisk)?;
-    // Before the variables are stored again, which would make a file that is cut off look edited.
-    for warning in crate::last_start::Configuration::check(settings)?.warnings {
-        report(format!("warning: {warning}"));
-    }
-    if let Some(mode) = k3s_mode {
-        aliases::refuse_takeover(mode, previous, &data_dir)?;
-    }
-    let skips_start = caller
-        .get(environment::SKIP_START)
-        .is_some_and(|value| value == "1" || value == "true");
-    // Playbooks install without starting, and only then write the server's URL or the token.
-    if skips_start && k3s_mode.is_some() && lacks_join_options(config.arguments.role, settings) {
-        report("the server's URL or the token is not set yet, so the options are checked when the service starts".into());
-    } else {
-        validate(&running, &config.arguments, settings, report)?;
-    }
-    refuse_data_dir_change(previous, &data_dir)?;
-    data_location::check(&data_dir, true)?;
+    check(&config, settings, caller, previous, k3s_mode, report)?;
     let keys = keys_to_record(caller, report)?;
 
     let mut manifest = previous.manifest.clone().unwrap_or_else(|| Manifest {
@@ -189,7 +171,7 @@ pub fn install(
     if manager == Manager::None {
         report("found neither systemd nor OpenRC: sampan runs in the background and does not start at boot".into());
     }
-    if skips_start {
+    if skips_start(caller) {
         return Ok(Outcome::NotStarted);
     }
 
@@ -391,4 +373,45 @@ fn remove_other_executables(current: &Path) -> Result<(), Error> {
     }
     manifest.files.retain(|path| !removed.contains(path));
     manifest.write()
+}
+
+/// Refuses what [`install`] would refuse before its first change, and changes nothing.
+pub fn check(
+    config: &ServiceConfig,
+    settings: &Settings,
+    caller: &Variables,
+    previous: &PreviousInstallation,
+    k3s_mode: Option<&K3sMode>,
+    report: Report,
+) -> Result<(), Error> {
+    let running = std::env::current_exe().map_err(Error::io("resolve", "/proc/self/exe"))?;
+    let data_dir = std::path::absolute(&settings.data_dir)
+        .map_err(Error::io("resolve", &settings.data_dir))?;
+    data_disk::check(&data_dir).map_err(Refusal::DataDisk)?;
+    // Before the variables are stored again, which would make a file that is cut off look edited.
+    for warning in crate::last_start::Configuration::check(settings)?.warnings {
+        report(format!("warning: {warning}"));
+    }
+    if let Some(mode) = k3s_mode {
+        aliases::refuse_takeover(mode, previous, &data_dir)?;
+    }
+    // Playbooks install without starting, and only then write the server's URL or the token.
+    if skips_start(caller)
+        && k3s_mode.is_some()
+        && lacks_join_options(config.arguments.role, settings)
+    {
+        report("the server's URL or the token is not set yet, so the options are checked when the service starts".into());
+    } else {
+        validate(&running, &config.arguments, settings, report)?;
+    }
+    refuse_data_dir_change(previous, &data_dir)?;
+    data_location::check(&data_dir, true)?;
+    keys_to_record(caller, &mut |_| {})?;
+    Ok(())
+}
+
+fn skips_start(caller: &Variables) -> bool {
+    caller
+        .get(environment::SKIP_START)
+        .is_some_and(|value| value == "1" || value == "true")
 }

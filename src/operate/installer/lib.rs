@@ -32,7 +32,7 @@ mod wait;
 
 pub use error::{Error, Refusal};
 pub use files::{checksum, restrict_umask};
-pub use install::{Outcome, PreviousInstallation, install};
+pub use install::{Outcome, PreviousInstallation, check, install};
 pub use manifest::{Manager, Manifest};
 pub use packages::{ensure_drbd, ensure_restic, ensure_runtime};
 pub use service::{has_systemd_unit, starts_at_boot, systemd_unit_name};

@@ -60,8 +60,7 @@ pub(crate) fn cli() -> Command {
             subcommand(
                 Action::List,
                 "Show each app's workloads, volumes and last backup",
-            )
-            .alias("ls"),
+            ),
             of_app(Action::Backup, "Back up an app's volumes now"),
             of_app(Action::Snapshots, "List the snapshots of an app's volumes"),
             without_json(
@@ -99,11 +98,14 @@ pub(crate) fn restore_request(
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
-    let terminal = Arc::new(Terminal::new(
-        matches
-            .try_get_one("yes")
-            .is_ok_and(|yes| yes == Some(&true)),
-    ));
+    let terminal = Arc::new(
+        Terminal::new(
+            matches
+                .try_get_one("yes")
+                .is_ok_and(|yes| yes == Some(&true)),
+        )
+        .without_pipe(),
+    );
     let text = |id: &str| matches.get_one::<String>(id).map_or("", String::as_str);
     connection::block_on(async {
         let transport = connection::admin(&settings, "app")?;

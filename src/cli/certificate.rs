@@ -46,6 +46,7 @@ pub(crate) fn cli() -> Command {
         .arg(
             Arg::new(YES)
                 .long(YES)
+                .short('y')
                 .action(ArgAction::SetTrue)
                 .help("Do not ask for confirmation"),
         );

@@ -166,7 +166,12 @@ impl Invocation<'_> {
     }
 
     fn connect(&self, name: &str, project: Option<&Project>) -> anyhow::Result<()> {
-        let terminal = Arc::new(Terminal::new(self.flag("yes")));
+        let terminal = Terminal::new(self.flag("yes"));
+        let terminal = Arc::new(if self.action == Action::Restore {
+            terminal.without_pipe()
+        } else {
+            terminal
+        });
         connection::block_on(async {
             let session = Session::new(
                 cluster_access::for_compose(self.arguments)?,
@@ -469,7 +474,9 @@ impl Invocation<'_> {
                 (state, health) => format!("{state} ({health})"),
             };
             let image = match row.image.split_once('@') {
-                Some((name, _)) if !self.flag("no-trunc") => name.to_owned(),
+                Some((name, _)) if print::is_terminal() && !self.flag("no-trunc") => {
+                    name.to_owned()
+                }
                 _ => row.image,
             };
             table.push([

@@ -18,6 +18,7 @@ mod format;
 mod image;
 mod inspect;
 mod install;
+mod irreversible;
 mod kubeconfig;
 mod member;
 mod migrate;
@@ -302,13 +303,37 @@ fn command_with(subcommands: &[Subcommand]) -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(subcommands.iter().map(|command| (command.cli)()));
-    examples::add(command, "")
+    examples::add(with_conventions(command, ""), "")
+}
+
+/// Adds what all commands share to the one at `path`, and to its subcommands.
+fn with_conventions(command: Command, path: &str) -> Command {
+    let alias = (command.get_name() == "list").then_some("ls");
+    command
+        .aliases(alias)
+        .args(irreversible::argument(path))
+        .mut_subcommands(|child| {
+            let path = examples::child_path(path, &child);
+            with_conventions(child, &path)
+        })
+}
+
+/// The path of the innermost subcommand, such as `node reboot`, and its arguments.
+fn innermost(mut matches: &ArgMatches) -> (String, &ArgMatches) {
+    let mut names = Vec::new();
+    while let Some((name, inner)) = matches.subcommand() {
+        names.push(name);
+        matches = inner;
+    }
+    (names.join(" "), matches)
 }
 
 fn dispatch(matches: &ArgMatches) -> anyhow::Result<()> {
     let Some((name, arguments)) = matches.subcommand() else {
         anyhow::bail!("no subcommand was given; see `sampan --help`");
     };
+    let (path, given) = innermost(matches);
+    irreversible::confirm(&path, given)?;
     match find(name) {
         Some(command) => (command.run)(arguments),
         None => anyhow::bail!("unknown subcommand {name}"),

@@ -16,6 +16,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     if crate::options::is_check_only(matches) {
         return crate::options::run_check(settings, sampan_daemon::check_server);
     }
+    if settings.cluster_reset {
+        crate::irreversible::ask("server", matches)?;
+    }
     if let Some(file) = &settings.cluster_reset_restore_path {
         return crate::restore::at_reset(&settings, file);
     }

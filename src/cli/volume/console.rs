@@ -17,6 +17,8 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 
 pub(crate) struct Terminal {
     assumes_yes: bool,
+    /// Released commands also take their answer from a pipe.
+    reads_pipe: bool,
     /// The line that was shown last.
     shown: Mutex<String>,
 }
@@ -25,7 +27,16 @@ impl Terminal {
     pub(crate) fn new(assumes_yes: bool) -> Self {
         Self {
             assumes_yes,
+            reads_pipe: true,
             shown: Mutex::default(),
+        }
+    }
+
+    /// Makes a question fail at once without a terminal, so that a script needs `--yes` and never hangs.
+    pub(crate) fn without_pipe(self) -> Self {
+        Self {
+            reads_pipe: false,
+            ..self
         }
     }
 
@@ -82,6 +93,10 @@ impl Console for Terminal {
         if self.assumes_yes {
             print::warn(format_args!("{question} yes"));
             return Ok(());
+        }
+        if !self.reads_pipe && !crate::confirm::is_interactive() {
+            print::warn(question);
+            anyhow::bail!("nothing was changed; without a terminal, add --yes");
         }
         drop(write!(std::io::stderr(), "{question} [y/N] "));
         let mut answer = String::new();

@@ -41,6 +41,7 @@ mod token;
 mod tools;
 mod undo;
 mod uninstall;
+mod unused_flags;
 mod upgrade;
 mod version;
 mod volume;
@@ -333,6 +334,9 @@ fn dispatch(matches: &ArgMatches) -> anyhow::Result<()> {
         anyhow::bail!("no subcommand was given; see `sampan --help`");
     };
     let (path, given) = innermost(matches);
+    for warning in unused_flags::warnings(&path, given) {
+        print::warn(format_args!("sampan: warning: {warning}"));
+    }
     irreversible::confirm(&path, given)?;
     match find(name) {
         Some(command) => (command.run)(arguments),

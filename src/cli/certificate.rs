@@ -51,7 +51,7 @@ pub(crate) fn cli() -> Command {
                 .help("Do not ask for confirmation"),
         );
     Command::new("certificate")
-        .about("Inspect certificates, take over cert-manager's, or rotate the CAs")
+        .about("Check certificates, print the home CA, or rotate the CAs")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(check)

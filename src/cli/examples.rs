@@ -6,9 +6,9 @@ use clap::Command;
 #[rustfmt::skip]
 const EXAMPLES: &[(&str, &[&str])] = &[
     ("", &[
-        "# Make this machine a cluster, and use it",
+        "# Make this machine a cluster, and run this directory's Compose file",
         "sudo sampan install",
-        "sudo sampan kubectl get nodes",
+        "sudo sampan compose up",
         "# Find out what is broken",
         "sudo sampan why",
         "# List all options of a command; -h lists the common ones",

@@ -12,9 +12,12 @@ mod completion;
 mod compose;
 mod confirm;
 mod connection;
+#[cfg(test)]
+mod conventions;
 mod dashboard;
 mod examples;
 mod format;
+mod help;
 mod image;
 mod inspect;
 mod install;
@@ -283,7 +286,17 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 
 /// Parses a command line. If it names a subcommand, only that one's options are built: all of them take longer than most commands.
 pub fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
-    let named = arguments.get(1).and_then(|word| find(word.to_str()?));
+    let word = arguments
+        .get(1)
+        .and_then(|word| word.to_str())
+        .unwrap_or_default();
+    if let Some(advice) = help::advice_for(word) {
+        return Err(clap::Error::raw(
+            clap::error::ErrorKind::InvalidSubcommand,
+            format!("there is no `sampan {word}`. {advice}\n"),
+        ));
+    }
+    let named = find(word);
     command_with(named.map_or(COMMANDS, std::slice::from_ref)).try_get_matches_from(arguments)
 }
 
@@ -291,7 +304,8 @@ fn find(name: &str) -> Option<&'static Subcommand> {
     COMMANDS.iter().find(|command| command.name == name)
 }
 
-fn command() -> Command {
+/// The whole tree of commands.
+pub fn command() -> Command {
     command_with(COMMANDS)
 }
 
@@ -304,7 +318,7 @@ fn command_with(subcommands: &[Subcommand]) -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(subcommands.iter().map(|command| (command.cli)()));
-    examples::add(with_conventions(command, ""), "")
+    examples::add(with_conventions(help::grouped(command), ""), "")
 }
 
 /// Adds what all commands share to the one at `path`, and to its subcommands.

@@ -33,7 +33,7 @@ pub(crate) fn cli() -> Command {
         .required(true)
         .help("The server's name or ID, as `sampan member list` shows it");
     Command::new("member")
-        .about("Manage the servers of an HA cluster")
+        .about("Manage the servers of a highly available cluster")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(

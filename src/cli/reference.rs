@@ -85,13 +85,16 @@ fn option_table() -> String {
 fn command_reference() -> String {
     let mut root = crate::command().disable_help_subcommand(true);
     root.build();
-    let index = root.get_subcommands().map(|command| {
-        let name = command.get_name();
-        [
-            format!("[`{name}`](#sampan-{name})"),
-            command.get_about().unwrap().to_string(),
-        ]
-    });
+    let index = crate::help::GROUPS
+        .iter()
+        .flat_map(|(_, names)| *names)
+        .map(|name| {
+            let command = root.find_subcommand(name).unwrap();
+            [
+                format!("[`{name}`](#sampan-{name})"),
+                command.get_about().unwrap().to_string(),
+            ]
+        });
 
     let mut shared = BTreeMap::new();
     count_flags(&root, &mut shared);

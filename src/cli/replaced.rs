@@ -30,7 +30,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) fn cli() -> Command {
     let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     format::with_json(local_command("replaced", connection::SERVER_OPTIONS))
-        .about("List or remove the volumes and stores set aside on this machine")
+        .about("List or remove the data that restores have set aside")
         .arg(
             Arg::new(PATHS)
                 .num_args(1..)

@@ -63,7 +63,7 @@ pub(crate) fn cli() -> Command {
                 .help("ID of a token, or the whole token"),
         );
     Command::new("token")
-        .about("Manage the expiring tokens with which agents join")
+        .about("Create and manage the tokens that add machines")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands([create, list, delete])

@@ -26,7 +26,7 @@ const YES: &str = "yes";
 
 pub(crate) fn cli() -> Command {
     local_command("undo", SERVER_OPTIONS)
-        .about("Bring back a workload's images and data from before its last update")
+        .about("Undo the last update of one workload, with its data")
         .arg(
             Arg::new(SUBJECT)
                 .required(true)

@@ -44,7 +44,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("why", &[
         "# Everything that is unhealthy",
         "sudo sampan why",
-        "# One object of any kind",
+        "# One app, or one object of any kind",
+        "sudo sampan why photos",
         "sudo sampan why deployment/web -n shop",
         "# A page that does not load",
         "sudo sampan why https://shop.example.com/cart",

@@ -15,10 +15,10 @@ const ALL_NAMESPACES: &str = "all-namespaces";
 
 pub(crate) fn cli() -> Command {
     Command::new("why")
-        .about("Explain why an object or a URL is unhealthy")
-        .long_about("Explain why an object or a URL is unhealthy: the broken layer, the cause, the evidence and what to run next")
-        .arg(Arg::new(OBJECT).num_args(1..).value_name("KIND/NAME|URL").help(
-            "An object of any kind, such as deployment/web, or a URL [default: all unhealthy objects]",
+        .about("Explain why an app, an object or a URL does not work")
+        .long_about("Explain why an app, an object or a URL does not work: the broken layer, the cause, the evidence and what to run next")
+        .arg(Arg::new(OBJECT).num_args(1..).value_name("APP|KIND/NAME|URL").help(
+            "An app's name, an object such as deployment/web, or a URL [default: every problem]",
         ))
         .arg(
             Arg::new(OUTPUT)
@@ -107,7 +107,15 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
     let default = access
         .as_ref()
         .map_or("default", |access| &access.default_namespace);
-    let target = words.map(|words| Target::parse(&words, namespace.map_or(default, |one| one)));
+    let app = match words.as_deref() {
+        Some([word]) if !word.contains('/') && !Url::is_meant(word) => {
+            Some(word.to_ascii_lowercase())
+        }
+        _ => None,
+    };
+    let target = words
+        .filter(|_| app.is_none())
+        .map(|words| Target::parse(&words, namespace.map_or(default, |one| one)));
     let diagnosis = match (access, target.transpose()) {
         (_, Err(error)) => Err(error),
         (Err(error), Ok(target)) => {
@@ -124,8 +132,15 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
                 .source
                 .overview(namespace.map_or("", |one| one))
                 .await;
-            show(overview.to_string(), overview.to_json());
-            return Ok(overview.is_healthy());
+            let selected = match &app {
+                Some(name) => overview.of_app(name),
+                None => Some(overview),
+            };
+            if let Some(overview) = selected {
+                show(overview.to_string(), overview.to_json());
+                return Ok(overview.is_healthy());
+            }
+            Err(SubjectError::NoApp(app.unwrap_or_default()))
         }
     };
     let diagnosis = match diagnosis {

@@ -4,6 +4,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::Subject;
+use crate::problems::Problem;
+use crate::report::{Diagnosis, Finding, Layer, Overview};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -47,4 +49,63 @@ pub enum Recovery {
     Works,
     /// Nothing shows yet that it works, so the problem is not over.
     Unproven,
+}
+
+impl Overview {
+    /// The part about the apps and objects of this name. `None` if there are none; all of it if the cluster cannot tell.
+    pub fn of_app(mut self, name: &str) -> Option<Self> {
+        if !self.list.is_complete {
+            return Some(self);
+        }
+        let apps = &mut self.list.apps;
+        apps.retain(|app| app.name == name || app.subject.name == name);
+        let is_own = |subject: &Subject| {
+            subject.name == name || apps.iter().any(|app| app.subject == *subject)
+        };
+
+        let is_about = |diagnosis: &Diagnosis| {
+            diagnosis
+                .subject
+                .iter()
+                .chain(&diagnosis.finding.path)
+                .any(is_own)
+        };
+        let has_cause =
+            |diagnosis: &Diagnosis, problem: &Problem| diagnosis.finding.cause == problem.detail;
+        let concerns = |problem: &Problem| {
+            problem.apps.iter().any(|app| app == name)
+                || problem.affects.iter().any(is_own)
+                || self
+                    .diagnoses
+                    .iter()
+                    .any(|diagnosis| is_about(diagnosis) && has_cause(diagnosis, problem))
+        };
+        self.list.problems.retain(concerns);
+        self.list.in_progress.retain(concerns);
+        let problems = &self.list.problems;
+        self.diagnoses.retain(|diagnosis| {
+            is_about(diagnosis) || problems.iter().any(|problem| has_cause(diagnosis, problem))
+        });
+        if self.diagnoses.is_empty() && apps.is_empty() {
+            return None;
+        }
+
+        let verdict = if !apps.is_empty() && apps.iter().all(|app| app.state == AppState::Stopped) {
+            "is stopped"
+        } else if !problems.is_empty() {
+            "works, but see the warning"
+        } else if apps.iter().any(|app| app.state == AppState::Starting) {
+            "has not shown yet that it works"
+        } else {
+            "is healthy"
+        };
+        let summary = Finding::new(Layer::None, format!("{name} {verdict}"), "sampan app list");
+        let doubtful = self
+            .diagnoses
+            .iter()
+            .find(|diagnosis| diagnosis.is_partial)
+            .cloned();
+        self.healthy = doubtful.unwrap_or_else(|| Diagnosis::new(None, summary, Vec::new()));
+        Some(self)
+    }
 }

@@ -311,8 +311,12 @@ impl fmt::Display for Diagnosis {
         for step in finding.path.iter().skip(usize::from(self.url.is_none())) {
             write!(out, " → {step}")?;
         }
-        writeln!(out, "\n  layer:    {}", finding.layer)?;
-        writeln!(out, "  cause:    {}", finding.cause)?;
+        if self.is_healthy() {
+            writeln!(out, "\n  {}", finding.cause)?;
+        } else {
+            writeln!(out, "\n  layer:    {}", finding.layer)?;
+            writeln!(out, "  cause:    {}", finding.cause)?;
+        }
         for (index, line) in finding.evidence.iter().enumerate() {
             let label = if index == 0 { "evidence:" } else { "" };
             writeln!(out, "  {label:9} {line}")?;
@@ -378,8 +382,14 @@ impl fmt::Display for Overview {
         let problems = self.list.problems.iter();
         let mut blocks: Vec<String> = problems.map(|one| one.report.clone()).collect();
         blocks.extend(self.list.in_progress.iter().map(|one| one.report.clone()));
-        if self.is_healthy() {
+        if !self.is_healthy() {
+            if blocks.is_empty() {
+                blocks.extend(self.unhealthy().map(ToString::to_string));
+            }
+        } else if self.healthy.is_partial {
             blocks.push(self.healthy.to_string());
+        } else {
+            blocks.push(self.healthy.finding.cause.clone());
         }
         out.write_str(&blocks.join("\n\n"))
     }

@@ -226,7 +226,7 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
     let unchecked = reader.omitted();
     let remarks = diagnoses.iter().filter(|one| one.finding.is_remark).count();
     let summary = match remarks {
-        0 => format!("All {} objects are healthy", diagnoses.len()),
+        0 => "Everything is healthy".to_owned(),
         _ => format!(
             "All objects in use are healthy; {remarks} of {} are idle or as intended",
             diagnoses.len()

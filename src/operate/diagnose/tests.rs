@@ -754,7 +754,7 @@ async fn a_namespace_that_does_not_exist_is_not_healthy() {
     let world = World::healthy().with(Kind::Namespace, "shop", json!({}));
     for (namespace, layer, cause) in [
         ("typo", "api", "Namespace typo does not exist."),
-        ("shop", "none", "All 4 objects are healthy."),
+        ("shop", "none", "Everything is healthy."),
     ] {
         let evaluate = |facts: &Facts, pending: &_| {
             (false, rules::overview(facts, pending, namespace).to_json())

@@ -307,3 +307,20 @@ async fn a_message_names_the_cause_behind_a_log_a_probe_or_a_pull() {
         assert!(public.contains(words), "{public}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_bare_name_selects_only_its_own_problems() {
+    let world = crashed("panic").with(
+        Kind::Service,
+        "outside",
+        json!({"spec": {"type": "ExternalName", "externalName": "a.example"}}),
+    );
+    let overview = world
+        .gather(|facts: &Facts, pending: &_| (false, rules::overview(facts, pending, "")))
+        .await;
+    let health = |name| overview.clone().of_app(name).map(|part| part.is_healthy());
+    assert_eq!(
+        ["web", "outside", "typo"].map(health),
+        [Some(false), Some(true), None]
+    );
+}

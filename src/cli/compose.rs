@@ -188,7 +188,7 @@ impl Invocation<'_> {
                     .await
                     .is_err()
             {
-                print::warn("the Pods may still be stopped: run the command again");
+                print::warn("the services may still be stopped: run the command again");
             }
             // A prompt may still be reading the terminal.
             for line in result.unwrap_or_else(|| std::process::exit(130))? {

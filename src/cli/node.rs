@@ -57,7 +57,7 @@ pub(crate) fn cli() -> Command {
             Arg::new(NAME).required(true).help("The node's name"),
             flag(FORCE, "Revoke a name that the cluster has no record of, such as a Node deleted long ago, or one that is revoked already"),
             flag(KEEP_SERVER_TOKEN, "Leave a separate server token valid: the machine never had it"),
-            flag(END_SHARED, "Refuse shared identities now, although other nodes of an older version stop working until they are upgraded"),
+            flag(END_SHARED, "Also revoke the certificates that old nodes share; those nodes stop until they are upgraded"),
         ]);
     Command::new("node")
         .about("List or reboot machines, or lock a lost one out")

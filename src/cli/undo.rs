@@ -55,7 +55,7 @@ pub(crate) fn arguments() -> [Arg; 5] {
         flag(REDO).help("Undo the last undo"),
         name_option(BEFORE, "UPDATE")
             .conflicts_with(REDO)
-            .help("Return to before an earlier update, which the question names"),
+            .help("Go back further, to before this update; `undo` lists the updates"),
         include_argument(),
         volume_option(EXCLUDE)
             .help("Leave this volume as it is; `app undo` also takes a workload as KIND/NAME"),

@@ -124,7 +124,12 @@ fn parse(text: &str) -> Result<Keys, String> {
     let map = match &document {
         Value::Object(map) => map,
         Value::Null => return Ok(Vec::new()),
-        _ => return Err("expected a YAML mapping with lines such as `node-name: pi`".to_owned()),
+        _ => {
+            return Err(
+                "expected a YAML mapping with lines such as `node-name: pi`".to_owned()
+                    + &sampan_yaml::invisible_hint(text),
+            );
+        }
     };
     if let Some((name, _)) = map.iter().find(|(_, value)| !is_plain(value)) {
         let name = sampan_yaml::redact::key(name, text);

@@ -114,7 +114,7 @@ pub fn cause(error: &Error, text: &str) -> String {
         }
         Error::DuplicateMappingKey { .. } => "duplicate mapping key".to_owned(),
         Error::SerdeInvalidType { expected, .. } | Error::SerdeInvalidValue { expected, .. } => {
-            format!("expected {expected}")
+            format!("expected {expected}{}", invisible_hint(text))
         }
         Error::NullIntoString { .. } => "expected a value".to_owned(),
         Error::UnsupportedTag { .. }
@@ -128,12 +128,27 @@ pub fn cause(error: &Error, text: &str) -> String {
         other => {
             let message = other.to_string();
             redact::urls(message.split(" at line ").next().unwrap_or_default())
+                + &invisible_hint(text)
         }
     }
 }
 
 pub fn too_many_values(max: usize) -> String {
     format!("a document may have at most {max} keys and values")
+}
+
+/// An addition to an error if `text` has a no-break space where YAML needs a space, as text copied from a web page does.
+pub fn invisible_hint(text: &str) -> String {
+    let has_one = |line: &str| {
+        line.contains(":\u{a0}") || line.trim_start_matches([' ', '-']).starts_with('\u{a0}')
+    };
+    let hint = |index| {
+        format!(
+            " (line {} has a no-break space, U+00A0: type a plain space there)",
+            index + 1
+        )
+    };
+    text.lines().position(has_one).map(hint).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -202,5 +217,15 @@ mod tests {
             assert!(message.contains("line 1"), "{message}");
             assert!(!message.contains("hunter2"), "{message}");
         }
+    }
+
+    #[test]
+    fn a_no_break_space_is_named() {
+        let text = "a: 1\nb:\u{a0}2\nc: 3\n";
+        let error = serde_saphyr::from_str::<serde_json::Value>(text).unwrap_err();
+        assert!(
+            describe(&error, text).contains("line 2 has a no-break space"),
+            "{error}"
+        );
     }
 }

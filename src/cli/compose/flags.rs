@@ -512,7 +512,7 @@ fn placement() -> [Arg; 4] {
         .help("Neither back up nor replicate this bind mount; remembered until given again");
     let confirm_routes = flag(
         "confirm-routes",
-        "Serve routes whose login may lie in Traefik settings that Sampan cannot read",
+        "Publish the routes of Traefik labels although they may have no login",
     );
     [node(), host, confirm_routes, leave_out]
 }

@@ -69,7 +69,7 @@ pub(super) async fn run(
             "namespace {name} has every object of {origin}"
         )),
         0 => print::say(format_args!(
-            "namespace {name} lacks nothing of {origin}. For what was deleted before, choose an earlier backup of `sampan backup list`, with --at or as a file"
+            "No object of namespace {name} is missing, compared with {origin}.\nFor files, use `sampan app restore`. For an object that was deleted earlier, choose an older backup with --at."
         )),
         count => print::say(format_args!("restored {count} objects of namespace {name}")),
     }

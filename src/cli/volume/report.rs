@@ -193,7 +193,7 @@ pub(super) fn unclaimed_json(volume: &UnusedVolume) -> Value {
 
 pub(super) fn restored_lines(one: &RestoredVolume) -> Vec<String> {
     let mut lines = vec![format!(
-        "{} is on node {}, with {}",
+        "The data of {} on node {} is now {}.",
         one.claim, one.node, one.source
     )];
     lines.extend(

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::Subject;
-use crate::problems::Problem;
+use crate::problems::{Problem, Severity};
 use crate::report::{Diagnosis, Finding, Layer, Overview};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +55,12 @@ impl Overview {
     /// The part about the apps and objects of this name. `None` if there are none; all of it if the cluster cannot tell.
     pub fn of_app(mut self, name: &str) -> Option<Self> {
         if !self.list.is_complete {
+            if self.is_healthy() {
+                self.diagnoses.push(verdict(
+                    Layer::Api,
+                    format!("Cannot tell how {name} is, because the apps cannot be listed"),
+                ));
+            }
             return Some(self);
         }
         let apps = &mut self.list.apps;
@@ -70,8 +76,9 @@ impl Overview {
                 .chain(&diagnosis.finding.path)
                 .any(is_own)
         };
-        let has_cause =
-            |diagnosis: &Diagnosis, problem: &Problem| diagnosis.finding.cause == problem.detail;
+        let has_cause = |diagnosis: &Diagnosis, problem: &Problem| {
+            problem.detail.starts_with(&diagnosis.finding.cause)
+        };
         let concerns = |problem: &Problem| {
             problem.apps.iter().any(|app| app == name)
                 || problem.affects.iter().any(is_own)
@@ -84,28 +91,52 @@ impl Overview {
         self.list.in_progress.retain(concerns);
         let problems = &self.list.problems;
         self.diagnoses.retain(|diagnosis| {
-            is_about(diagnosis) || problems.iter().any(|problem| has_cause(diagnosis, problem))
+            is_about(diagnosis)
+                || problems
+                    .iter()
+                    .chain(&self.list.in_progress)
+                    .any(|problem| has_cause(diagnosis, problem))
         });
         if self.diagnoses.is_empty() && apps.is_empty() {
             return None;
         }
 
-        let verdict = if !apps.is_empty() && apps.iter().all(|app| app.state == AppState::Stopped) {
+        let is_broken = apps.iter().any(|app| app.state == AppState::Down)
+            || problems
+                .iter()
+                .any(|problem| problem.severity == Severity::Critical);
+        if is_broken && !self.diagnoses.iter().any(Diagnosis::fails) {
+            let layer = problems
+                .first()
+                .map_or(Layer::Controller, |problem| problem.layer);
+            self.diagnoses
+                .push(verdict(layer, format!("{name} does not work")));
+        }
+
+        let state = if !apps.is_empty() && apps.iter().all(|app| app.state == AppState::Stopped) {
             "is stopped"
-        } else if !problems.is_empty() {
-            "works, but see the warning"
+        } else if !problems.is_empty() || apps.iter().any(|app| app.state == AppState::Degraded) {
+            "works, but has a problem"
         } else if apps.iter().any(|app| app.state == AppState::Starting) {
             "has not shown yet that it works"
         } else {
             "is healthy"
         };
-        let summary = Finding::new(Layer::None, format!("{name} {verdict}"), "sampan app list");
+
         let doubtful = self
             .diagnoses
             .iter()
             .find(|diagnosis| diagnosis.is_partial)
             .cloned();
-        self.healthy = doubtful.unwrap_or_else(|| Diagnosis::new(None, summary, Vec::new()));
+        self.healthy = doubtful.unwrap_or_else(|| verdict(Layer::None, format!("{name} {state}")));
         Some(self)
     }
+}
+
+fn verdict(layer: Layer, text: String) -> Diagnosis {
+    Diagnosis::new(
+        None,
+        Finding::new(layer, text, "sudo sampan why"),
+        Vec::new(),
+    )
 }

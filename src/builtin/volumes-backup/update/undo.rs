@@ -61,9 +61,11 @@ impl UpdateChoice {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UndoError {
     #[error(
-        "no such update is recorded for its volumes, so there is no snapshot from before it; `sampan volume snapshots` lists the others"
+        "there is no update to undo: no snapshot was taken before one. To go back to a backup, run `sampan app restore`"
     )]
     NoUpdate,
+    #[error("no update with a snapshot has the ID {0:?}; without --before, the command lists them")]
+    UnknownUpdate(String),
     #[error("the last change was no undo, so there is nothing to redo")]
     NoUndo,
     #[error(
@@ -275,7 +277,10 @@ pub(crate) fn plan(
     // The history of a shared claim also has the changes of other apps.
     let (_, lead) = chosen
         .max_by_key(|(claim, update)| (!claim.is_shared, update.time))
-        .ok_or(UndoError::NoUpdate)?;
+        .ok_or_else(|| match choice {
+            UpdateChoice::Named(id) => UndoError::UnknownUpdate(id.clone()),
+            UpdateChoice::Last | UpdateChoice::Redo => UndoError::NoUpdate,
+        })?;
     match (choice, lead.kind) {
         (UpdateChoice::Named(_), _) => {}
         (UpdateChoice::Last, UpdateKind::Undo) if !is_redo(lead, claims, subject) => {

@@ -71,7 +71,7 @@ impl Session {
         }
         for claim in super::originals::unused_claims(&plan, &survey.claims) {
             self.warn(&format!(
-                "claim {} is not copied, since no active service mounts it",
+                "volume {} is not copied, since no active service mounts it",
                 claim.name()
             ));
         }
@@ -149,7 +149,7 @@ fn targets<'a>(
             .pop()
             .filter(|target| target.is_plain && found.is_empty());
         match (volume, target) {
-            (None, _) => refusals.push(format!("claim {name} has no local-path volume on this machine; see `sampan volume convert` and `move`")),
+            (None, _) => refusals.push(format!("volume {name} is no plain directory on this machine; see `sampan volume convert` and `move`")),
             (_, None) => refusals.push(format!("Docker has no local volume for {name}, or several; run `docker compose up --no-start` first")),
             (Some(volume), Some(target)) => {
                 let user = survey.docker.user_of(&target.path);

@@ -270,7 +270,7 @@ async fn mixed_data(project: &str, plan: &Plan, survey: &Survey) -> Result<Optio
             let now = now.map_err(|error| CommandError::DockerVolume(name.clone(), error))?;
             if !now.is_known_to(live) {
                 return Ok(Some(format!(
-                    "a copy from Docker was interrupted, and Docker's volume {name} has changed since claim {} got its data, so going on would mix old and new data; `sampan compose up --copy-again` copies all volumes and sets ours aside, and --no-copy goes on without the rest",
+                    "a copy from Docker was interrupted, and Docker's volume {name} has changed since volume {} got its data, so going on would mix old and new data; `sampan compose up --copy-again` copies all volumes and sets ours aside, and --no-copy goes on without the rest",
                     claim.name
                 )));
             }
@@ -343,18 +343,18 @@ fn copies(
         let Some(source) = volumes.pop() else {
             if !lacks_data(survey, claim) {
                 warnings.push(format!(
-                    "Docker has no volume for claim {name}, which keeps its data"
+                    "Docker has no counterpart of volume {name}, which keeps its data"
                 ));
             } else if survey.claim(name).is_some() {
-                refusals.push(format!("the copy into claim {name} was interrupted, and Docker's volume is not found; --no-copy goes on without it"));
+                refusals.push(format!("the copy into volume {name} was interrupted, and Docker's volume is not found; --no-copy goes on without it"));
             } else if is_external(claim) {
-                refusals.push(format!("the external volume {name} exists neither as a claim nor in Docker; --no-copy creates an empty one"));
+                refusals.push(format!("the external volume {name} exists neither here nor in Docker; --no-copy creates an empty one"));
             }
             continue;
         };
         let what = format!("the volume {}", source.name);
         if let Some(other) = volumes.pop() {
-            refusals.push(format!("Docker's containers have {what} and {} for claim {name}; remove the container that does not count", other.name));
+            refusals.push(format!("Docker's containers have {what} and {} for volume {name}; remove the container that does not count", other.name));
         } else if !source.is_plain || !survey.is_at_home() {
             refusals.push(format!("Docker has {what}, but only a plain local volume on the project's node can be copied; --no-copy starts empty"));
         } else {

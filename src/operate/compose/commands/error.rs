@@ -87,9 +87,9 @@ pub enum CommandError {
     DockerImage(String, #[source] Cause),
     #[error("cannot copy Docker's volume {0}")]
     Copy(String, #[source] Cause),
-    #[error("the project is down, but claim {0} was not copied to Docker")]
+    #[error("the project is down, but volume {0} was not copied to Docker")]
     CopyBack(String, #[source] Cause),
-    #[error("claim {0} got no volume")]
+    #[error("volume {0} could not be created")]
     Unbound(String),
     #[error("cannot list the volumes")]
     Volumes(#[source] Cause),
@@ -99,9 +99,9 @@ pub enum CommandError {
     Replication(String, #[source] Cause),
     #[error("--size needs --replicated, and a size from 1Gi to 1Ti")]
     InvalidSize,
-    #[error("--size: {claim} is not among the replicated claims: {known}")]
+    #[error("--size: {claim} is not among the replicated volumes: {known}")]
     NoSuchClaim { claim: String, known: String },
-    #[error("nothing was changed: claim {claim} on node {node}")]
+    #[error("nothing was changed: volume {claim} on node {node}")]
     Size {
         claim: String,
         node: String,

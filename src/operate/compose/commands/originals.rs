@@ -142,10 +142,10 @@ fn conflicts(plan: &Plan, directories: &[MountedDirectory], unused: &[&str]) -> 
         let shown = path.display();
         match moved_to {
             Some(claim) if is_own && unused.contains(&claim.as_str()) && (is_mounted || has_new_directory) => refusals.push(format!(
-                "the current data of {shown} is in claim {claim}, and that directory or a copy of it is out of date; mount it by that path, which need not exist, or give the data up with `kubectl delete pvc {claim} -n {namespace}`"
+                "the current data of {shown} is in volume {claim}, and that directory or a copy of it is out of date; mount it by that path, which need not exist, or give the data up with `kubectl delete pvc {claim} -n {namespace}`"
             )),
             Some(claim) if !is_own && is_mounted => refusals.push(format!(
-                "{shown} is out of date: project {namespace} has moved its data into claim {claim}. Projects can share only a directory that was kept with --leave-out"
+                "{shown} is out of date: project {namespace} has moved its data into volume {claim}. Projects can share only a directory that was kept with --leave-out"
             )),
             None if !is_own => refusals.extend(to_replicate.iter().copied().filter(overlaps).map(|shared| format!(
                 "project {namespace} mounts {shown}, and would not see a replicated copy; add --leave-out {}", shared.display()
@@ -202,7 +202,7 @@ pub(super) fn created_directories<'a>(
 
 pub(super) fn describe_unused(claim: &Value) -> String {
     format!(
-        "no active service mounts claim {0}, which has the data of {1}; if it is obsolete, run `kubectl delete pvc {0} -n {2}`",
+        "no active service mounts volume {0}, which has the data of {1}; if it is obsolete, run `kubectl delete pvc {0} -n {2}`",
         claim.name(),
         claim.annotation(keys::COMPOSE_SOURCE).unwrap_or("a volume"),
         claim.namespace()

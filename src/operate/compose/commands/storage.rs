@@ -252,7 +252,7 @@ pub(super) fn users_of_copies<'a>(
         if volume.replicated().is_some() || Some(&volume.node) != survey.options.home_node.as_ref()
         {
             refusals.push(format!(
-                "claim {} is replicated or on another node; `sampan compose down -v` moves it to the trash, and the next `up` copies Docker's",
+                "volume {} is replicated or on another node; `sampan compose down -v` moves it to the trash, and the next `up` copies Docker's",
                 volume.claim.name
             ));
         }
@@ -284,7 +284,7 @@ pub(super) fn misplaced_data(plan: &Plan, survey: &Survey, volumes: &[Volume]) -
     for Claim { name, .. } in &plan.claims {
         if survey.claim(name).is_some_and(|live| live.is_deleting()) {
             refusals.push(format!(
-                "claim {name} is being deleted; run `sampan compose down` to let it go"
+                "volume {name} is being deleted; run `sampan compose down` to let it go"
             ));
         }
         let directory = volumes

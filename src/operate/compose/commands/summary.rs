@@ -56,7 +56,7 @@ impl Session {
                 volume.claim.namespace == self.namespace && volume.claim.name == claim.name
             }) {
                 Some((_, Frequency::Never)) => {
-                    left_out.push(format!("{}: its claim has opted out", claim.name))
+                    left_out.push(format!("{}: it has opted out", claim.name))
                 }
                 Some((volume, _)) => covered.push(describe(claim, volume)),
                 None => left_out.push(format!(

@@ -183,7 +183,7 @@ fn may_take_ingress_port(group: &Group, key: &[&str], port: u16, address: Option
         _ if address.is_some() => owner.warn(
             key,
             format!(
-                "the ingress cannot use port {port} of the home node while this service has it"
+                "the ingress cannot use port {port} of the project's node while this service has it"
             ),
         ),
         Some(cluster) if cluster.has_address_pool => {}

@@ -199,7 +199,7 @@ fn host_aliases(service: NamedService) -> Vec<Value> {
         match address {
             None if is_gateway => service.warn(
                 &["extra_hosts"],
-                format!("{name} is left out: the home node's address is unknown"),
+                format!("{name} is left out: the address of the project's node is unknown"),
             ),
             Some(address) if names::is_host_name(&name) => {
                 // The address is the key of the list, and may occur only once.

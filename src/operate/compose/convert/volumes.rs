@@ -22,7 +22,7 @@ pub(super) fn source(context: &Context, key: &str, mount: &Mount) -> Option<Sour
         if volume.external {
             context.warn(
                 &["volumes", key, "external"],
-                "it is a claim of this project, which other projects cannot share",
+                "it belongs to this project, and other projects cannot share it",
             );
         }
         return Some(Source::Claim(ClaimSource::Named {

@@ -1,6 +1,7 @@
 //! What a container's log says about its trouble, checked against the cluster's objects.
 
 use sampan_reasons::checks::UPSTREAM_DNS;
+use sampan_types::keys;
 use serde_json::Value;
 
 use super::{dns, mounts, node, policy, rbac, service, suspects};
@@ -309,6 +310,10 @@ impl<'r, 'a> LogLine<'r, 'a> {
         let Some((mount, volume)) = self.mount() else {
             return format!("it runs as {user}");
         };
+        if let Some(advice) = self.compose_permissions(mount, volume, &user, users[0].or(users[1]))
+        {
+            return advice;
+        }
         let remedy = if volume.has("configMap") || volume.has("secret") {
             "its files belong to root and have the volume's defaultMode, which must be 0755 for a script"
         } else if volume.has("nfs") {
@@ -325,6 +330,50 @@ impl<'r, 'a> LogLine<'r, 'a> {
             mount.text("name"),
             mount.text("mountPath")
         )
+    }
+
+    /// The same in the words of a Compose file, which has neither claims nor `fsGroup`.
+    fn compose_permissions(
+        &self,
+        mount: &Value,
+        volume: &Value,
+        user: &str,
+        id: Option<i64>,
+    ) -> Option<String> {
+        let service = self.pod["metadata"]["labels"][keys::COMPOSE_SERVICE].as_str()?;
+        let source = match volume["persistentVolumeClaim"]["claimName"].as_str() {
+            Some(claim) => self
+                .reader
+                .find(Kind::PersistentVolumeClaim, self.pod.namespace(), claim)?
+                .annotation(keys::COMPOSE_SOURCE)?,
+            None => volume["hostPath"]["path"].as_str()?,
+        };
+        let mut statuses = self.pod.list("status.containerStatuses").iter();
+        let status = statuses.find(|status| status["name"] == self.container["name"]);
+        let id = id.or_else(|| status?.at("user.linux.uid").as_i64());
+        // Older runtimes do not report the image's user, but a container of the service can.
+        let owner = id.map_or_else(
+            || format!("$(sudo sampan compose run -T --no-deps --entrypoint id {service} -u)"),
+            |id| id.to_string(),
+        );
+        let path = mount.text("mountPath");
+        // A read-only mount or one of the system, such as /etc, is not the app's to own. Without capabilities, chown fails.
+        if volume.has("hostPath")
+            || mount["readOnly"] == true
+            || self.container.has("securityContext.capabilities.drop")
+        {
+            return Some(format!(
+                "{user} has no access to {source}: allow it there, or set `user:` for service {service}"
+            ));
+        }
+        // Through the service, this reaches the right files also in a volume that is replicated.
+        let command = format!(
+            "sampan compose run --no-deps -u 0 --entrypoint chown {service} -R {owner} {}",
+            shell_word(path)
+        );
+        Some(format!(
+            "{user} cannot write to {source}. In the project's directory, run `sudo {command}`"
+        ))
     }
 
     fn read_only(&self) -> Option<String> {
@@ -488,4 +537,9 @@ impl<'r, 'a> LogLine<'r, 'a> {
         let policies = policy::egress_policies(self.reader, self.pod)?;
         Some(format!("NetworkPolicy {policies} restricts its egress"))
     }
+}
+
+/// Quotes a word for a shell.
+fn shell_word(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }

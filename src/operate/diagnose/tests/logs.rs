@@ -323,4 +323,21 @@ async fn a_bare_name_selects_only_its_own_problems() {
         ["web", "outside", "typo"].map(health),
         [Some(false), Some(true), None]
     );
+
+    let mut unexplained = overview.clone();
+    unexplained.diagnoses.clear();
+    assert!(!unexplained.clone().of_app("web").unwrap().is_healthy());
+    unexplained.list.is_complete = false;
+    assert!(!unexplained.of_app("typo").unwrap().is_healthy());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compose_service_is_told_of_its_directory() {
+    let volume = json!({"name": "files", "persistentVolumeClaim": {"claimName": "data-59ce22"}});
+    let claim = json!({"metadata": {"annotations": {"compose.sampan.io/source": "/srv/git/data"}}, "status": {"phase": "Bound"}});
+    crashed("mkdir /data/db: Permission denied")
+        .pod(json!({"metadata": {"labels": {"compose.sampan.io/service": "git"}}, "spec": {"volumes": [volume]}}))
+        .with(Kind::PersistentVolumeClaim, "data-59ce22", claim)
+        .expect("pod/web", Layer::Container, "user 1000 cannot write to /srv/git/data")
+        .await;
 }

@@ -100,7 +100,7 @@ fn a_trial_touches_nothing_and_a_full_disk_comes_back() {
     let said = fails(&mut home.command(&server, "volume restore files --at 2099-01-01"));
     assert!(said.contains("Move that aside"), "{said}");
     let said = home.succeed(&server, "volume restore files");
-    assert!(said.contains("with the unclaimed data of"), "{said}");
+    assert!(said.contains("is now the unclaimed data of"), "{said}");
 }
 
 /// With options of the real cluster that would reach it.

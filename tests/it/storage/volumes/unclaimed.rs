@@ -168,7 +168,7 @@ fn a_namespace_is_applied_again(home: &Home, server: &Sampan) {
     let backup = home.path("after").display().to_string();
     succeed(server, &format!("backup -o {backup}"));
     let said = succeed(server, &format!("restore --namespace home {backup}"));
-    assert!(!said.contains("lacks nothing"), "{said}");
+    assert!(!said.contains("No object of"), "{said}");
     let command = said.split('`').find(|part| part.starts_with(restore));
     run(&mut sampan(server, &command.unwrap()["sampan ".len()..]));
     assert_eq!(note(server, "photos -n home"), "photos");

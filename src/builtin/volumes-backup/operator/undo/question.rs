@@ -56,7 +56,7 @@ pub(super) fn render(
     sharing: &Sharing,
     app: Option<&AppContents>,
 ) -> String {
-    let mut lines = vec!["This stops the Pods, and brings back:".to_owned()];
+    let mut lines = vec!["This stops the containers, and brings back:".to_owned()];
     for (key, revert) in &plan.images {
         lines.push(format!(
             "  {key}: {}, in place of {}",
@@ -66,13 +66,13 @@ pub(super) fn render(
     }
 
     let name_of = |claim: &String| match app.and_then(|app| app.claims.get(claim)) {
-        Some(title) if title != claim => format!("{title} (claim {claim})"),
+        Some(title) if title != claim => title.clone(),
         _ => format!("claim {claim}"),
     };
     let mut notes = BTreeSet::new();
     for ClaimHistory { claim, .. } in claims.iter().filter(|claim| !claim.is_shared) {
         let Some(update) = plan.updates.get(claim) else {
-            notes.insert(format!("Claim {claim} stays as it is."));
+            notes.insert(format!("The data of {} stays as it is.", name_of(claim)));
             continue;
         };
         let age = SignedDuration::from_secs(
@@ -98,7 +98,8 @@ pub(super) fn render(
         }
         if update.is_live {
             notes.insert(format!(
-                "The snapshot of {claim} is live, so its files may not fit together."
+                "The snapshot of {} is live, so its files may not fit together.",
+                name_of(claim)
             ));
         }
         for (key, _) in update
@@ -138,7 +139,10 @@ pub(super) fn render(
                 .keys()
                 .filter(|claim| workload::uses_claim(object, claim));
             notes.extend(used.map(|claim| {
-                format!("{name} uses claim {claim} too, and restarts on the earlier data.")
+                format!(
+                    "{name} uses {} too, and restarts on the earlier data.",
+                    name_of(claim)
+                )
             }));
         }
     }

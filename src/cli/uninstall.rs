@@ -1,7 +1,7 @@
 //! `sampan uninstall`: reverts all changes to this machine.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use sampan_uninstall::Request;
+use sampan_uninstall::{Detail, Request};
 
 use crate::{confirm, print};
 
@@ -42,6 +42,11 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             .or_else(|| std::env::var_os("SAMPAN_DATA_DIR").map(Into::into)),
         dry_run: matches.get_flag(DRY_RUN),
         purge: matches.get_flag(PURGE),
+        detail: if print::is_terminal() {
+            Detail::Leftovers
+        } else {
+            Detail::EveryStep
+        },
     };
     let confirm = |destroyed: &[String]| {
         if matches.get_flag(YES) || !confirm::is_interactive() {

@@ -16,6 +16,7 @@ use super::observe::Footprint;
 use super::plan::Step;
 use super::processes;
 use super::purge::purge;
+use crate::Detail;
 
 /// The grace period of all containers, long enough for databases to flush. `terminationGracePeriodSeconds` is
 /// unavailable, because the runtime and the API server have already stopped.
@@ -50,6 +51,7 @@ pub(super) fn execute(
     found: &Footprint,
     steps: &[Step],
     mut failures: usize,
+    detail: Detail,
     say: &mut dyn FnMut(String),
 ) -> anyhow::Result<usize> {
     for step in steps {
@@ -59,6 +61,9 @@ pub(super) fn execute(
             continue;
         }
         match act(found, step, say) {
+            Result::Done
+                if detail == Detail::Leftovers
+                    && !matches!(step, Step::Keep { .. } | Step::Print(_)) => {}
             Result::Done => say(what),
             Result::Left(why) => say(format!("left: {what}: {why}")),
             Result::Failed(why) => {

@@ -36,6 +36,16 @@ pub struct Request {
     pub dry_run: bool,
     /// Remove the data as well.
     pub purge: bool,
+    pub detail: Detail,
+}
+
+/// How much is reported.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Detail {
+    #[default]
+    EveryStep,
+    /// Only what has failed or stays.
+    Leftovers,
 }
 
 /// Stops all containers after sampan has stopped, before the machine shuts down. Their pods restart them after the next
@@ -76,8 +86,10 @@ pub fn clean_up_previous_locations(data_dir: &Path) -> anyhow::Result<()> {
     let mount_table = sampan_util::mountinfo::read()?;
     let found = observe::inspect_locations(&places, data_dir, journal, &mount_table);
     let steps = plan::leave(&found, &places);
-    let failures = act::execute(&found, &steps, 0, &mut |line| tracing::info!("{line}"))
-        .context("Pods are still running from the previous data directory")?;
+    let failures = act::execute(&found, &steps, 0, Detail::EveryStep, &mut |line| {
+        tracing::info!("{line}")
+    })
+    .context("Pods are still running from the previous data directory")?;
     if failures > 0 {
         tracing::warn!(
             failures,
@@ -107,7 +119,7 @@ pub fn stop_all(data_dir: &Path, say: &mut dyn FnMut(String)) -> anyhow::Result<
         say("stop the service".to_owned());
     }
     let found = observe::inspect_host(&data_dir, None, &[])?;
-    act::execute(&found, &plan::stop(&found), 0, say)?;
+    act::execute(&found, &plan::stop(&found), 0, Detail::EveryStep, say)?;
     release_host(&data_dir, say)?;
     say(format!(
         "everything is stopped; the data stays in {}",
@@ -133,7 +145,7 @@ pub fn release_host(data_dir: &Path, say: &mut dyn FnMut(String)) -> anyhow::Res
     let _lock = is_running.and_then(|_| sampan_data_dir::lock(data_dir).ok());
 
     let found = observe::inspect_host(data_dir, None, &sampan_util::mountinfo::read()?)?;
-    let failures = act::execute(&found, &plan::release(&found), 0, say)?;
+    let failures = act::execute(&found, &plan::release(&found), 0, Detail::EveryStep, say)?;
     anyhow::ensure!(
         failures == 0,
         "{failures} steps failed; run `sampan stop-all --data-dir={}` to continue",
@@ -192,7 +204,7 @@ pub fn run(
         confirm(&plan::destroyed(&found))?;
     }
     sampan_replication::host::announce_stop(&data_dir.join("agent"));
-    let stopped = act::execute(&found, &plan::stop(&found), 0, say)?;
+    let stopped = act::execute(&found, &plan::stop(&found), 0, request.detail, say)?;
     // sampan may have changed the host until it exited. Take the lock, and inspect the host again.
     let lock = match found.data {
         true => Some(sampan_data_dir::lock(&data_dir)?),
@@ -200,7 +212,7 @@ pub fn run(
     };
     let found = observe::inspect(&data_dir, installed, request.purge)?;
     let steps = plan::remove(&found, request.purge);
-    let failures = act::execute(&found, &steps, stopped, say)?;
+    let failures = act::execute(&found, &steps, stopped, request.detail, say)?;
     drop(lock);
     if failures > 0 {
         let purge = if request.purge { " --purge" } else { "" };
@@ -208,6 +220,9 @@ pub fn run(
     }
     if request.purge {
         data_location::forget(&data_dir)?;
+    }
+    if request.detail == Detail::Leftovers {
+        say("Sampan is removed from this machine.".to_owned());
     }
     Ok(())
 }

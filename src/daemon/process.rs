@@ -26,6 +26,7 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     }
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    sampan_util::memory::release_promptly();
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores.clamp(2, MAX_WORKERS))
         .max_blocking_threads(64)

@@ -27,6 +27,18 @@ pub fn release_to_kernel() {
     }
 }
 
+/// mimalloc's `mi_option_purge_delay`, which its Rust bindings do not name.
+const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
+const PURGE_DELAY_MILLIS: std::ffi::c_long = 10;
+
+/// Makes the allocator return a freed page after 10 ms instead of a second. A page that is reused before that stays
+/// resident as a whole, even if it then holds one small object.
+#[expect(unsafe_code, reason = "the allocator has no safe call for this")]
+pub fn release_promptly() {
+    // SAFETY: it takes no pointer, and sets one integer.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MILLIS) };
+}
+
 /// For long-lived collections, which would otherwise keep the capacity of their largest burst.
 pub trait Shrink {
     /// Frees the spare capacity if three quarters are unused. Cheap enough to call after every removal.
@@ -62,6 +74,16 @@ mod tests {
             map.len() == 10 && map.capacity() <= 40,
             "{}",
             map.capacity()
+        );
+    }
+
+    #[test]
+    #[expect(unsafe_code, reason = "the allocator has no safe call for this")]
+    fn the_option_is_still_the_one_whose_default_is_a_second() {
+        // SAFETY: it takes no pointer.
+        assert_eq!(
+            unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY_OPTION) },
+            1000
         );
     }
 }

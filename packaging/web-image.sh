@@ -28,7 +28,7 @@ digest=$(sha256sum <"$work/layer.tar" | cut -d' ' -f1)
 architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 cat >"$work/config.json" <<JSON
 {"os": "linux", "architecture": "$architecture", "rootfs": {"type": "layers", "diff_ids": ["sha256:$digest"]},
- "config": {"Env": ["PATH=/bin"], "Cmd": ["/bin/sh", "-c", "hostname >/www/index.html; trap 'exit 0' TERM; httpd -f -h /www -p 8080 & wait"]}}
+ "config": {"Labels": {"name": "$name"}, "Env": ["PATH=/bin"], "Cmd": ["/bin/sh", "-c", "hostname >/www/index.html; trap 'exit 0' TERM; httpd -f -h /www -p 8080 & wait"]}}
 JSON
 printf '[{"Config": "config.json", "RepoTags": ["%s"], "Layers": ["layer.tar"]}]' "$name" >"$work/manifest.json"
 tar --owner=0 --group=0 -C "$work" -cf - manifest.json config.json layer.tar

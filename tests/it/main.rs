@@ -85,6 +85,7 @@ mod operate {
     pub mod notify;
     pub mod schedule;
     pub mod test_clusters;
+    pub mod tutorial;
     pub mod upgrade;
     pub mod why;
 }

@@ -254,8 +254,8 @@ fn refusals_change_nothing(k3s: &K3s) {
         assert!(!refused.status.success());
         String::from_utf8_lossy(&[refused.stdout, refused.stderr].concat()).into_owned()
     };
-    let report = eventually("--check passes", || {
-        attempt(&mut k3s.migrate("--check --set selinux="))
+    let report = eventually("--dry-run passes", || {
+        attempt(&mut k3s.migrate("--dry-run --set selinux="))
     });
     assert_has(
         &report,

@@ -22,9 +22,9 @@ pub const PLUGIN: Plugin = Plugin {
     wakes,
 };
 
-const OUT_OF_REACH: &str = "node(s) were at a remote site that home cannot reach \
-    (the workload ran at home; to let it go give it a node selector for the site \
-    or give all home nodes the taint node-role.kubernetes.io/control-plane:NoSchedule)";
+const OUT_OF_REACH: &str = "node(s) were at a remote site that the main site cannot reach \
+    (the workload ran at the main site; to let it go give it a node selector for the site \
+    or give all nodes of the main site the taint node-role.kubernetes.io/control-plane:NoSchedule)";
 
 /// The taints that reserve a node for the control plane. Any other may be there only for maintenance.
 const CONTROL_PLANE_TAINTS: [&str; 3] = [

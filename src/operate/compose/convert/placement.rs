@@ -39,7 +39,7 @@ pub(super) fn pin(context: &Context, drafts: &mut [Draft], storage: &mut Storage
                 draft.group.members.iter().any(|member| member.privileged),
                 "is privileged, and so has the host's devices",
             ),
-            (is_remote, "has its home on a remote node"),
+            (is_remote, "belongs to a project on a remote node"),
         ];
         draft.pins.extend(
             reasons

@@ -134,9 +134,10 @@ pub(super) fn misplaced(_: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(pod.holds(MISPLACED_CONDITION).map(|condition| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
         let cause = format!(
-            "Pod {name} is on the remote node {node} by accident, and home cannot reach it there"
+            "Pod {name} is on the remote node {node} by accident, and the main site cannot reach it there"
         );
-        let next = kubectl("delete", Kind::Pod, pod) + "   # its replacement starts at home";
+        let next =
+            kubectl("delete", Kind::Pod, pod) + "   # its replacement starts at the main site";
         let finding = Finding::new(Layer::Scheduler, cause, next);
         finding.condition(Some(condition)).warning()
     }))

@@ -3,7 +3,7 @@
 use super::*;
 use crate::home::REACHED_CONDITION;
 
-const REFUSAL: &str = "1 node(s) were at a remote site that home cannot reach";
+const REFUSAL: &str = "1 node(s) were at a remote site that the main site cannot reach";
 
 /// A pod of the Deployment `web`, in the rollout with this hash.
 fn web(name: &str, hash: &str, spec: Value) -> PodInfo {

@@ -1,4 +1,4 @@
-# The README's tour: a web server with a volume, at https://web.local.
+# The tour: a web server with a volume, at https://web.local.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: web}

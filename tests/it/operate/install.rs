@@ -138,7 +138,7 @@ fn installs_upgrades_and_leaves_without_an_init_system() {
     );
 }
 
-/// The README's way without a registry: an image of the machine's own busybox, copied slowly, imported once.
+/// The tutorial's way without a registry: an image of the machine's own busybox, copied slowly, imported once.
 fn tour(machine: &Machine, kubeconfig: &str) -> String {
     let root = env!("CARGO_MANIFEST_DIR");
     let folder = format!("{}/agent/images", machine.data_dir);

@@ -1,4 +1,4 @@
-//! The README's tour on a fresh cluster without options, seen from another machine.
+//! `docs/tour.yaml` on a fresh cluster without options, seen from another machine.
 
 use std::process::Command;
 

@@ -65,7 +65,7 @@ pub(crate) fn cli() -> Command {
             of_app(Action::Snapshots, "List the snapshots of an app's volumes"),
             without_json(
                 Action::Restore,
-                "Bring back an app's data of the last backup, and set the present data aside",
+                "Restore an app's data from the last backup, and set the current data aside",
             )
             .args(restore_arguments()),
             without_json(

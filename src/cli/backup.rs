@@ -59,7 +59,7 @@ pub(crate) fn cli() -> Command {
         .args([file_argument(), passphrase_argument()]);
     local_command("backup", &[SERVER_OPTIONS, &["etcd-snapshot-dir"]].concat())
         .about("Set up backups, take one now, or test them")
-.long_about("Set up backups, take one now, or test them. Without a command, this writes the cluster's objects, keys and configuration to a file, and leaves out the apps' volumes")
+.long_about("Set up backups, take one now, or test them. Without a subcommand, this writes the cluster's objects, keys and configuration to a file, and leaves out the apps' volumes")
         // Here -o is not k3s's --write-kubeconfig.
         .mut_arg("write-kubeconfig", |argument| argument.short(None))
         .args([output_argument("a new file in the backup directory"), passphrase_argument()])

@@ -45,7 +45,7 @@ pub(crate) fn arguments() -> [Arg; 5] {
         option(NAMESPACE, "NAMESPACE")
             .short('n')
             .value_parser(|text: &str| check_name(text).map(str::to_owned))
-            .help("The namespace [default: the context's for one object, otherwise all]"),
+            .help("The namespace [default: the kubeconfig context's if you name an object, otherwise all namespaces]"),
         kubeconfig,
         context,
         option(DATA_DIR, "DIR")

@@ -103,8 +103,7 @@ fn what_destroys_has_yes() {
         "disable",
     ];
     for (path, command) in all() {
-        // One device is paired again in a moment.
-        let destroys = verbs.iter().any(|verb| path.contains(verb)) && path != "dashboard revoke";
+        let destroys = verbs.iter().any(|verb| path.contains(verb));
         if destroys || flag(&command, "yes").is_some() {
             assert_eq!(
                 flag(&command, "yes").and_then(Arg::get_short),

@@ -52,7 +52,9 @@ pub(crate) fn cli() -> Command {
             format::with_json(command(Action::List))
                 .about("List the imported images, and those on each node"),
             command(Action::Remove)
-                .about("Remove an import; nodes keep their copies until they need the space")
+                .about(
+                    "Remove an imported image; nodes keep their copies until they need the space",
+                )
                 .arg(
                     Arg::new(NAME)
                         .required(true)

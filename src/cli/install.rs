@@ -42,7 +42,7 @@ pub(crate) fn cli() -> Command {
         .num_args(0..)
         .allow_hyphen_values(true)
         .trailing_var_arg(true)
-        .help("The role (default: as before, else server), then its options, which `sampan install server --help` lists");
+        .help("server or agent (default: the installed role, else server), then its options; see `sampan install server --help`");
     Command::new("install")
         .about("Install sampan as a service, or change its options")
 .long_about("Install or upgrade this executable as a service, start it and wait until the node is ready")

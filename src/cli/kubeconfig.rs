@@ -30,7 +30,7 @@ pub(crate) fn cli() -> Command {
                 .long(ADDRESS)
                 .value_name("HOST[:PORT]")
                 .value_parser(Endpoint::parse)
-                .help("Where that machine reaches the server [default: the API's virtual IP, else the advertised address]"),
+                .help("Server address to write into the kubeconfig [default: the API's virtual IP, else the advertised address]"),
             Arg::new(NAME)
                 .long(NAME)
                 .value_name("NAME")

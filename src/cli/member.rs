@@ -48,7 +48,7 @@ pub(crate) fn cli() -> Command {
         .subcommand(
             local_command(Action::JoinCommand.name(), SERVER_OPTIONS)
                 .about("Print the command that installs another server from this one; it contains the server token")
-                .mut_arg(WITNESS, |argument| argument.hide(false).help_heading(None).long_help(None).help("Install a witness instead")),
+                .mut_arg(WITNESS, |argument| argument.hide(false).help_heading(None).long_help(None).help("Print the command that installs a witness instead")),
         )
         .subcommand(local_command(Action::Rejoin.name(), &["data-dir"]).about(
             "Move this stopped server's database aside, so that its next start joins as a new member",

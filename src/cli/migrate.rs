@@ -55,8 +55,8 @@ pub(crate) fn cli() -> Command {
             crate::options::dry_run(CHECK).help("List what carries over and what does not, and change nothing"),
             switch(NO_START).help("Write Sampan's files, leave k3s running, and print the remaining steps"),
             switch(SKIP_IMAGES).help("Do not copy images; they are pulled again"),
-            valued(SET, "NAME=VALUE").action(ArgAction::Append).value_parser(assignment).help("Give Sampan this option instead of k3s's; NAME= removes it. Repeat it for a list"),
-            valued(JOIN, "URL").help("On a further server or an agent: join the server that takes over the cluster"),
+            valued(SET, "NAME=VALUE").action(ArgAction::Append).value_parser(assignment).help("Override an option taken from k3s; NAME= removes it. Repeat the flag to give several values"),
+            valued(JOIN, "URL").help("On the other servers and on agents: URL of the first server, which takes over the cluster"),
             valued(DATA_DIR, "DIR").value_hint(ValueHint::DirPath).value_parser(value_parser!(PathBuf)).default_value(DEFAULT_DATA_DIR).help("Sampan's data directory"),
         ])
 }

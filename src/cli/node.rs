@@ -56,7 +56,7 @@ pub(crate) fn cli() -> Command {
         .args([
             Arg::new(NAME).required(true).help("The node's name"),
             flag(FORCE, "Revoke a name that the cluster has no record of, such as a Node deleted long ago, or one that is revoked already"),
-            flag(KEEP_SERVER_TOKEN, "Leave a separate server token valid: the machine never had it"),
+            flag(KEEP_SERVER_TOKEN, "Keep the server token valid if it differs from the agents' token; use only if the machine never had it"),
             flag(END_SHARED, "Also revoke the certificates that old nodes share; those nodes stop until they are upgraded"),
         ]);
     Command::new("node")

@@ -46,7 +46,11 @@ pub(crate) fn cli() -> Command {
     let name = Arg::new(NAME).value_name("NAME");
     // Clap would quote a URL that is given in the place of the kind, so the kind is checked later.
     let kinds = Vec::from_iter(KINDS.iter().map(|kind| kind.name)).join(", ");
-    let add = subcommand(Action::Add, "Add a target, which is named after its kind").args([
+    let add = subcommand(
+        Action::Add,
+        "Add a target to send messages to; it is named after its kind, such as ntfy",
+    )
+    .args([
         Arg::new(KIND)
             .value_name("KIND")
             .required(true)
@@ -68,7 +72,7 @@ pub(crate) fn cli() -> Command {
             .value_name("SWITCH")
             .value_parser(["on", "off"])
             .required(true)
-            .help("Whether all targets get them"),
+            .help("Whether messages include log lines; applies to all targets"),
     );
     Command::new("notify")
         .about("Send the cluster's problems to a phone, a chat or a mailbox")

@@ -35,9 +35,12 @@ pub(crate) fn cli() -> Command {
             Arg::new(PATHS)
                 .num_args(1..)
                 .value_parser(clap::value_parser!(PathBuf))
-                .help("Only these entries of the list"),
+                .help("Act only on these paths from the list"),
         )
-        .arg(switch(REMOVE).help("Delete them for good, except those that are still needed"))
+        .arg(
+            switch(REMOVE)
+                .help("Permanently delete the replaced data, except what is still needed"),
+        )
         .arg(
             switch(YES)
                 .short('y')

@@ -52,13 +52,13 @@ pub(crate) fn cli() -> Command {
             at_argument().conflicts_with(FILE),
             repository::branch_argument().conflicts_with_all([FILE, NAMESPACE]),
             passphrase_argument(),
-            Arg::new(AS_SERVER).long(AS_SERVER).value_name("NODE").help("Become this server of the cluster, with its volumes [default: the one that took the backup]"),
+            Arg::new(AS_SERVER).long(AS_SERVER).value_name("NODE").help("Restore this machine as the named server, with that server's volumes [default: the one that took the backup]"),
             Arg::new(NAMESPACE).long(NAMESPACE).short('n').value_name("NAMESPACE").conflicts_with_all([FROM, AS_SERVER, SKIP_CONFIG, FORCE, NO_START, TRIAL, repository::PASSWORD_FILE])
-                .help("Only create the objects and claims that this namespace of the running cluster has lost, from FILE or the cluster's repository"),
+                .help("Recreate only this namespace's missing objects and claims in the running cluster, from FILE or the cluster's repository"),
             switch(TRIAL).help("Try the restore on a spare machine: only read the repository, start no Pod, accept no node and send nothing"),
             switch(YES).short('y').help("Do not ask for confirmation"),
-            switch(SKIP_CONFIG).help("Leave the files outside the data directory as they are"),
-            switch(FORCE).help("Restore a FILE although other servers of the cluster respond, which makes this a second cluster"),
+            switch(SKIP_CONFIG).help("Do not restore the configuration, or any other file outside the data directory"),
+            switch(FORCE).help("Restore a FILE even if other servers of the cluster are still running; this machine then becomes a separate cluster"),
             switch(NO_START).help("Do not install or start the service"),
         ]).args(repository::access_arguments("a prompt").map(|argument| argument.conflicts_with(FILE)))
 }

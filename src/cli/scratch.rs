@@ -35,7 +35,7 @@ pub(crate) fn cli() -> Command {
             Arg::new(RUN)
                 .long(RUN)
                 .value_name("COMMAND")
-                .help("Print nothing: run this shell command with KUBECONFIG set, and end with its exit code"),
+                .help("Instead of printing the kubeconfig, run this shell command with KUBECONFIG set, and exit with its code"),
             Arg::new(API_SERVER_ARG)
                 .long(API_SERVER_ARG)
                 .value_name("NAME=VALUE")

@@ -45,7 +45,7 @@ pub(crate) fn cli() -> Command {
             Arg::new(QUIET)
                 .long(QUIET)
                 .action(ArgAction::SetTrue)
-                .help("Only set the exit code; a script gets the reason of a failure on standard error"),
+                .help("Only set the exit code; in a script, also print the reason for a failure to standard error"),
         )
 }
 

@@ -58,7 +58,7 @@ pub(crate) fn arguments() -> [Arg; 5] {
             .help("Go back further, to before this update; `undo` lists the updates"),
         include_argument(),
         volume_option(EXCLUDE)
-            .help("Leave this volume as it is; `app undo` also takes a workload as KIND/NAME"),
+            .help("Do not roll back this volume; with `app undo`, you can also exclude a workload as KIND/NAME"),
         flag(YES).short('y').help("Do not ask for confirmation"),
     ]
 }
@@ -71,9 +71,8 @@ fn volume_option(id: &'static str) -> Arg {
 }
 
 pub(crate) fn include_argument() -> Arg {
-    volume_option(INCLUDE).help(
-        "Also take back this volume, claim or directory, although another app can write to it",
-    )
+    volume_option(INCLUDE)
+        .help("Also restore this volume, claim or directory, even if another app can write to it")
 }
 
 /// Makes a directory absolute. The name of a claim has no slash.

@@ -53,7 +53,7 @@ pub(crate) fn cli() -> Command {
                 .value_name("COUNT")
                 .requires(CLUSTER)
                 .value_parser(clap::value_parser!(u16).range(1..))
-                .help("With --cluster: once a first agent has passed, upgrade this many agents at a time [default: 1]"),
+                .help("With --cluster: once one agent has upgraded successfully, upgrade this many agents at a time [default: 1]"),
             switch(RUNTIME)
                 .conflicts_with(CLUSTER)
                 .help("Switch this machine from the host's containerd and runc to those of the release, also for later upgrades"),
@@ -62,15 +62,15 @@ pub(crate) fn cli() -> Command {
             Arg::new(SHA256)
                 .long(SHA256)
                 .value_name("CHECKSUM")
-                .help("Expected SHA-256 of the file [default: from SHA256SUMS beside it, which a URL needs]"),
+                .help("Expected SHA-256 of the file [default: from SHA256SUMS beside it]; a URL needs one of the two"),
             Arg::new(TIMEOUT)
                 .long(TIMEOUT)
                 .value_name("DURATION")
                 .default_value("2m")
                 .value_parser(duration)
-                .help("Time that the health gate may take once the node is ready"),
-            switch(ALLOW_UNSIGNED).help("Do not require a signature, although this machine knows a key (/etc/sampan/release.pub)"),
-            switch(ALLOW_DOWNGRADE).help("Accept an older version, although this machine knows a key"),
+                .help("Timeout of the health check, counted from when the node is ready"),
+            switch(ALLOW_UNSIGNED).help("Do not require a signature, even if this machine has a release signing key (/etc/sampan/release.pub)"),
+            switch(ALLOW_DOWNGRADE).help("Accept an older version, which a machine with a release signing key otherwise refuses"),
             switch(ROLLOUT).hide(true),
             Arg::new(ORDER).long(ORDER).hide(true).conflicts_with(SOURCE),
             Arg::new(VERIFY_SIGNATURE).long(VERIFY_SIGNATURE).hide(true).exclusive(true),

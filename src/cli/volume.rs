@@ -68,12 +68,12 @@ pub(crate) fn cli() -> Command {
         .about("Show each claim's node, size, last snapshot and failures")
         .arg(claims_argument());
     let backup = subcommand(Action::Backup)
-        .about("Take snapshots now; without a claim, of all volumes and the cluster")
+        .about("Take snapshots now; if you name no claim, back up all volumes and the cluster")
         .arg(claims_argument())
         .arg(
             flag(AS_NEWEST)
                 .requires(CLAIM)
-                .help("Keep the present data of a volume that is behind its backups"),
+                .help("Accept the volume's current data as the newest, even though it is older than its last backup"),
         );
     let snapshots = subcommand(Action::Snapshots)
         .about("List the snapshots in the repository, also those of deleted claims")
@@ -81,7 +81,7 @@ pub(crate) fn cli() -> Command {
     let trash = subcommand(Action::Trash)
         .about("List the volumes of deleted claims, which are kept for 7 days")
         .arg(claims_argument())
-        .arg(flag(EMPTY).help("Delete them now"))
+        .arg(flag(EMPTY).help("Delete the volumes in the trash now"))
         .arg(yes_argument());
     let unclaimed = subcommand(Action::Unclaimed)
         .about("List the volume directories that no claim uses, each with the command that brings it back")
@@ -106,9 +106,9 @@ pub(crate) fn cli() -> Command {
 fn restore_command() -> Command {
     let about = "Replace a claim's data from a snapshot or the trash, or restore it into a new claim; \
                  replaced data is moved aside";
-    let claims = claims_argument()
-        .required(true)
-        .help("PersistentVolumeClaims; name all of a Pod's to restore them together");
+    let claims = claims_argument().required(true).help(
+        "PersistentVolumeClaims; if a Pod has several, name them all to restore them together",
+    );
     let snapshot = Arg::new(SNAPSHOT)
         .long(SNAPSHOT)
         .value_name("ID")
@@ -117,7 +117,7 @@ fn restore_command() -> Command {
         .help("Use this snapshot");
     let from_trash = name_option(FROM_TRASH, "VOLUME")
         .conflicts_with_all([AT, SNAPSHOT, PATH, PARTIAL])
-        .help("Use this volume of the trash, or this unclaimed one [default: the newest copy]");
+        .help("Restore from this volume in the trash, or from this unclaimed directory [default: the newest copy]");
     let path = Arg::new(PATH)
         .long(PATH)
         .value_name("PATH")
@@ -130,7 +130,8 @@ fn restore_command() -> Command {
         from_trash,
         path,
         flag(PARTIAL).help("Restore what a damaged repository or an incomplete snapshot still has"),
-        name_option(TO_CLAIM, "NEW").help("Create this claim, and leave the original alone"),
+        name_option(TO_CLAIM, "NEW")
+            .help("Restore into a new claim of this name, and leave the original alone"),
         name_option(NODE, "NODE").help("Node of the new claim [default: the snapshot's]"),
         yes_argument(),
     ])
@@ -138,7 +139,7 @@ fn restore_command() -> Command {
 
 fn move_command() -> Command {
     let about = "Move a claim, with the other claims of its Pods, to another node; \
-                 from a dead node, by its last snapshot";
+                 if the old node is dead, the last snapshot is used";
     subcommand(Action::Move).about(about).args([
         claim_argument().required_unless_present(ALL_FROM),
         name_option(TO, "NODE")
@@ -165,7 +166,7 @@ fn convert_command() -> Command {
         .long(SIZE)
         .value_name("SIZE")
         .value_parser(parse_size)
-        .help("Size of the replicated volume; also grows one [default: the claim's]");
+        .help("Size of the replicated volume; a larger size grows an existing one [default: the claim's]");
     subcommand(Action::Convert).about(about).args([
         claim_argument().required(true),
         to,
@@ -175,7 +176,7 @@ fn convert_command() -> Command {
 }
 
 fn promote_command() -> Command {
-    let about = "Continue with a copy of a replicated volume that is not proven to be current; \
+    let about = "Make one copy of a replicated volume the primary, even if it may be out of date; \
                  says first what would be lost";
     subcommand(Action::Promote).about(about).args([
         claim_argument().required(true),

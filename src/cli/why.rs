@@ -96,9 +96,10 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
     let is_json = matches
         .get_one::<String>(OUTPUT)
         .is_some_and(|format| format == "json");
-    let show = |text: String, json: serde_json::Value| match is_json {
+    let show = |text: &dyn std::fmt::Display, json: serde_json::Value| match is_json {
         true => print::say(format_args!("{json:#}")),
-        false => colour::say(text),
+        false if print::is_terminal() => colour::say(format_args!("{text:#}")),
+        false => print::say(text),
     };
     let namespace = matches.get_one::<String>(NAMESPACE);
     let words = matches.get_many::<String>(OBJECT);
@@ -137,7 +138,7 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
                 None => Some(overview),
             };
             if let Some(overview) = selected {
-                show(overview.to_string(), overview.to_json());
+                show(&overview, overview.to_json());
                 return Ok(overview.is_healthy());
             }
             Err(SubjectError::NoApp(app.unwrap_or_default()))
@@ -147,7 +148,7 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
         Err(error) if is_json => Diagnosis::new(None, Finding::from(&error), Vec::new()),
         other => other?,
     };
-    show(diagnosis.to_string(), json!(diagnosis.finding));
+    show(&diagnosis, json!(diagnosis.finding));
     Ok(!diagnosis.fails())
 }
 

@@ -26,12 +26,12 @@ pub(super) fn cli() -> Command {
         .about("Copy all snapshots to a second repository, whose credentials only servers hold")
         .args([
             Arg::new(REPOSITORY)
-                .help("An address and credentials as for `setup`; without one, copy now and wait"),
+                .help("The second repository, with address and credentials as for `setup`; omit it to copy to the current one now and wait"),
             switch(APPEND_ONLY)
                 .requires(REPOSITORY)
-                .help("Never remove snapshots from it"),
+                .help("Never remove snapshots from the off-site repository"),
             cacert.requires(REPOSITORY),
-            switch(CHECK).help("Check it and apply the retention now, as is done every week"),
+            switch(CHECK).help("Check the off-site repository and remove its expired snapshots now, as is done every week"),
             switch(OFF).help("Stop copying, and leave the repository as it is"),
         ])
         .group(ArgGroup::new("action").args([REPOSITORY, CHECK, OFF]))

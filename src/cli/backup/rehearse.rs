@@ -31,12 +31,9 @@ type Volumes = BTreeSet<(String, String)>;
 pub(super) fn cli() -> Command {
     local_command(Action::Rehearse.name(), SERVER_OPTIONS)
         .about("Prove that the cluster and each volume can be restored, without changing anything")
-        .arg(
-            Arg::new(FROM)
-                .long(FROM)
-                .value_name("REPOSITORY")
-                .help("Read this repository, which needs no cluster [default: the cluster's]"),
-        )
+        .arg(Arg::new(FROM).long(FROM).value_name("REPOSITORY").help(
+            "Test this repository; works without a cluster [default: the cluster's repository]",
+        ))
         .arg(at_argument())
         .arg(branch_argument())
         .args(access_arguments("the stored one"))

@@ -78,18 +78,15 @@ pub(super) fn subcommands() -> [Command; 3] {
         .arg(Arg::new(MAX_PAUSE).long(MAX_PAUSE).value_name("DURATION").value_parser(pause).help("Max time that a Pod is frozen for a snapshot [default: 5s]"))
         .args(keep)
         .arg(Arg::new(KEEP_DELETED).long(KEEP_DELETED).value_name("DAYS").value_parser(days).help("Days to retain the snapshots of a deleted volume [default: 180]"))
-        .arg(Arg::new(BEFORE_UPDATES).long(BEFORE_UPDATES).value_name("BOOL").value_parser(clap::builder::BoolishValueParser::new()).hide_possible_values(true).help("Take a snapshot before a new image starts on a volume, for `sampan undo` [default: true for a new repository]"))
+        .arg(Arg::new(BEFORE_UPDATES).long(BEFORE_UPDATES).value_name("BOOL").value_parser(clap::builder::BoolishValueParser::new()).hide_possible_values(true).help("Take a snapshot of an app's volumes before it starts with a new image, for `sampan undo` [default: true for a new repository]"))
         .arg(Arg::new(OFF).long(OFF).action(ArgAction::SetTrue).conflicts_with(REPOSITORY).help("Stop backing up, and leave the repository as it is"));
     [
         setup,
         local_command(Action::Check.name(), SERVER_OPTIONS)
             .about("Check the repository now, and read all of its data")
-            .arg(
-                Arg::new(QUICK)
-                    .long(QUICK)
-                    .action(ArgAction::SetTrue)
-                    .help("Read only the next twentieth of the data, as is done every week"),
-            ),
+            .arg(Arg::new(QUICK).long(QUICK).action(ArgAction::SetTrue).help(
+                "Read only 5 % of the data, a different part each time, as the weekly check does",
+            )),
         local_command(Action::Prune.name(), SERVER_OPTIONS)
             .about("Remove expired snapshots from the repository now, as is done every day"),
     ]
@@ -108,7 +105,7 @@ pub(crate) fn branch_argument() -> Arg {
         .long(BRANCH)
         .value_name("NAME")
         .requires("from")
-        .help("Use this branch of a cluster that was restored more than once, or while it ran")
+        .help("Branch of the backup history to use; needed if the cluster was restored more than once, or while the original kept running")
 }
 
 pub(crate) fn warn(text: &str) {

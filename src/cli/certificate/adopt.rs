@@ -16,7 +16,7 @@ const DRY_RUN: &str = "dry-run";
 
 pub(super) fn cli() -> Command {
     local_command(NAME, connection::SERVER_OPTIONS)
-        .about("List the Secrets that cert-manager has written, and take over their renewal")
+        .about("Take over the renewal of the certificates that cert-manager has issued")
         .arg(
             Arg::new(SECRETS)
                 .value_name("NAMESPACE/NAME")
@@ -27,7 +27,7 @@ pub(super) fn cli() -> Command {
             Arg::new(DRY_RUN)
                 .long(DRY_RUN)
                 .action(ArgAction::SetTrue)
-                .help("List them and change nothing"),
+                .help("List the Secrets and change nothing"),
         )
 }
 

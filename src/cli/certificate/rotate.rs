@@ -40,7 +40,7 @@ pub(super) fn cli() -> Command {
         option.value_parser(parse).default_value(default)
     };
     local_command(NAME, connection::SERVER_OPTIONS)
-        .about("Replace the cluster's CAs and its ServiceAccount key without downtime, or continue doing so")
+        .about("Replace the cluster's CAs and its ServiceAccount key without downtime, or resume an interrupted rotation")
         .arg(
             Arg::new(PATH_OPTION)
                 .long(PATH_OPTION)

@@ -100,10 +100,10 @@ pub(crate) fn cli() -> Command {
             path("file", "FILE")
                 .short('f')
                 .action(ArgAction::Append)
-                .help("Compose file; later ones override [default: search from here upwards]"),
+                .help("Compose file; if repeated, later files override earlier ones [default: search this directory and its parents]"),
             option("project-name", "NAME")
                 .short('p')
-                .help("Project name [default: the file's, else its directory's]"),
+                .help("Project name [default: the name set in the Compose file, else the name of its directory]"),
             option("profile", "NAME")
                 .action(ArgAction::Append)
                 .help("Enable the services of this profile"),
@@ -140,8 +140,8 @@ fn up() -> Command {
     )
     .args([
         services(),
-        flag("detach", "Accepted: up never attaches to the logs").short('d'),
-        flag("wait", "Accepted: up always waits"),
+        flag("detach", "Accepted for Docker's sake: up never attaches to the logs").short('d'),
+        flag("wait", "Accepted for Docker's sake: up always waits"),
         seconds("wait-timeout")
             .default_value("600")
             .help("Max wait for the services to be ready; 0 is no limit"),
@@ -172,10 +172,10 @@ fn up() -> Command {
         option("size", "[CLAIM=]SIZE")
             .action(ArgAction::Append)
             .value_parser(parse_size)
-            .help("Size of a replicated volume, or of each new one [default: twice its data]"),
+            .help("Size of each new replicated volume, or with CLAIM= of that one volume [default: twice its data]"),
         flag(
             "copy-again",
-            "Take Docker's volumes and image versions again, and set this project's data aside",
+            "Copy Docker's volumes again and use its image versions; the project's current data is set aside",
         )
         .conflicts_with("no-copy"),
     ])
@@ -197,7 +197,7 @@ fn down() -> Command {
         .short('v'),
         flag(
             "copy-back",
-            "Then copy the volumes into Docker's, and set Docker's data aside",
+            "After stopping, copy the data back into Docker's volumes; their old data is set aside",
         )
         .conflicts_with_all(["volumes", SERVICE]),
         timeout(),
@@ -207,7 +207,11 @@ fn down() -> Command {
 }
 
 fn stop() -> Command {
-    subcommand(Action::Stop, "Stop the services until start or up").args([services(), timeout()])
+    subcommand(
+        Action::Stop,
+        "Stop the services until you run `start` or `up`",
+    )
+    .args([services(), timeout()])
 }
 
 fn start() -> Command {
@@ -226,7 +230,10 @@ fn restart() -> Command {
     .args([
         services(),
         timeout(),
-        flag("no-deps", "Leave out the dependents with restart: true"),
+        flag(
+            "no-deps",
+            "Do not restart dependent services, even if their depends_on has restart: true",
+        ),
     ])
 }
 
@@ -280,7 +287,7 @@ fn exec() -> Command {
             .trailing_var_arg(true)
             .help("The service, then the command and its arguments"),
         no_tty(),
-        env().help("Set a variable; needs env in the image"),
+        env().help("Set an environment variable; the image must have the env program"),
         option("workdir", "DIR")
             .short('w')
             .help("Run in this directory; needs sh in the image"),
@@ -308,7 +315,10 @@ fn run() -> Command {
             .num_args(1..)
             .trailing_var_arg(true)
             .help("The service, then the command [default: the service's]"),
-        flag("rm", "Accepted: the container is always removed"),
+        flag(
+            "rm",
+            "Accepted for Docker's sake: the container is always removed",
+        ),
         flag("no-deps", "Do not start the services that it depends on"),
         option("entrypoint", "COMMAND").help("Replace the entrypoint"),
         no_tty(),
@@ -351,7 +361,7 @@ fn pull() -> Command {
 fn restore() -> Command {
     subcommand(
         Action::Restore,
-        "Bring back the data of the last backup, and set the present data aside",
+        "Restore the data from the last backup, and set the current data aside",
     )
     .args(crate::app::restore_arguments())
 }
@@ -454,9 +464,9 @@ fn services() -> Arg {
 }
 
 fn timeout() -> Arg {
-    seconds("timeout")
-        .short('t')
-        .help("Time to stop before a kill [default: stop_grace_period]")
+    seconds("timeout").short('t').help(
+        "Seconds to wait for a container to stop before killing it [default: stop_grace_period]",
+    )
 }
 
 fn no_tty() -> Arg {
@@ -476,11 +486,11 @@ fn docker_data() -> [Arg; 3] {
     [
         flag(
             "no-copy",
-            "Start with empty volumes although Docker has some of this project",
+            "Start with empty volumes even if Docker has volumes for this project",
         ),
         flag(
             "no-docker-check",
-            "Go on although Docker cannot be asked, or uses the same directories",
+            "Continue even if Docker does not respond, or its containers use the same directories",
         ),
         yes(),
     ]
@@ -506,10 +516,10 @@ fn node() -> Arg {
 fn placement() -> [Arg; 4] {
     let host = option("host", "SERVICE[:PORT]=NAME")
         .action(ArgAction::Append)
-        .help("Serve a service at https://NAME; remembered until SERVICE= removes it");
+        .help("Serve a service at https://NAME; later runs remember it, and --host SERVICE= removes it");
     let leave_out = option("leave-out", "DIR")
         .action(ArgAction::Append)
-        .help("Neither back up nor replicate this bind mount; remembered until given again");
+        .help("Neither back up nor replicate this bind mount; later runs remember the list until you give a new one");
     let confirm_routes = flag(
         "confirm-routes",
         "Publish the routes of Traefik labels although they may have no login",

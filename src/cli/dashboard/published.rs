@@ -57,7 +57,7 @@ pub(super) fn subcommands() -> [Command; 5] {
         .action(ArgAction::Append)
         .value_delimiter(',')
         .value_parser(check_range)
-        .help("Private ranges to serve [default: as before, or this machine's subnet]");
+        .help("Private IP ranges whose clients may open the dashboard [default: as before, or this machine's subnet]");
     let ttl = Arg::new(TTL)
         .long(TTL)
         .value_name("DURATION")

@@ -67,7 +67,10 @@ pub(super) fn commands() -> [Command; 2] {
             Arg::new(NAME).num_args(1..).help("The nodes' names"),
             flag(ALL, "Reboot every node that is Ready"),
             flag(IF_NEEDED, "Skip machines without a pending reboot"),
-            flag(CANCEL, "Stop the run, or dismiss its failure"),
+            flag(
+                CANCEL,
+                "Cancel the reboots in progress, or dismiss the report of a failed one",
+            ),
             timeout.clone(),
         ])
         .group(
@@ -76,7 +79,7 @@ pub(super) fn commands() -> [Command; 2] {
                 .required(true),
         );
     let window = local_command(Action::RebootWindow.name(), SERVER_OPTIONS)
-        .about("Show or set the two hours a week in which pending reboots run unattended")
+        .about("Show or set the weekly two-hour window in which machines reboot automatically if they need to")
         .args([
             Arg::new(DAY)
                 .value_parser(day)

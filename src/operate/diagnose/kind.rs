@@ -164,7 +164,7 @@ impl Serialize for Kind {
 pub enum SubjectError {
     #[error("{0:?} is neither KIND/NAME, such as pod/web, nor a URL")]
     Format(String),
-    #[error("there is no app {0:?}; see `sampan app list`, or name an object as KIND/NAME")]
+    #[error("no app {0:?} is deployed; see `sampan app list`, or name an object as KIND/NAME")]
     NoApp(String),
     #[error(
         "the kind {0:?} is not known: see `kubectl api-resources`, or begin a URL with http:// or https://"

@@ -304,6 +304,7 @@ pub(crate) fn one_line(text: &str) -> String {
     line
 }
 
+/// The alternate format is for people: without a problem, it drops the labels that scripts read.
 impl fmt::Display for Diagnosis {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let finding = &self.finding;
@@ -311,7 +312,7 @@ impl fmt::Display for Diagnosis {
         for step in finding.path.iter().skip(usize::from(self.url.is_none())) {
             write!(out, " → {step}")?;
         }
-        if self.is_healthy() {
+        if self.is_healthy() && out.alternate() {
             writeln!(out, "\n  {}", finding.cause)?;
         } else {
             writeln!(out, "\n  layer:    {}", finding.layer)?;
@@ -377,6 +378,7 @@ impl Overview {
     }
 }
 
+/// In the alternate format, good health takes one line.
 impl fmt::Display for Overview {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let problems = self.list.problems.iter();
@@ -386,7 +388,7 @@ impl fmt::Display for Overview {
             if blocks.is_empty() {
                 blocks.extend(self.unhealthy().map(ToString::to_string));
             }
-        } else if self.healthy.is_partial {
+        } else if self.healthy.is_partial || !out.alternate() {
             blocks.push(self.healthy.to_string());
         } else {
             blocks.push(self.healthy.finding.cause.clone());

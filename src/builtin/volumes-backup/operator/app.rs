@@ -138,8 +138,12 @@ impl Operator {
         });
         anyhow::ensure!(
             !targets.is_empty(),
-            "nothing was changed: {} has no snapshot to restore; see `sampan app snapshots {} -n {}`",
+            "nothing was changed: {} has no snapshot to restore{}; see `sampan app snapshots {} -n {}`",
             app.app,
+            request
+                .at
+                .map(|at| format!(" from before {at:.0}"))
+                .unwrap_or_default(),
             app.app.name,
             app.app.namespace
         );
@@ -212,7 +216,17 @@ impl Operator {
         if let Some((_, error)) = plan.skipped.pop() {
             return Err(error.into());
         }
-        if selection.at.is_some() {
+        if let Some(at) = selection.at {
+            for (volume, source) in &plan.replace {
+                let chosen = source.snapshot().map(|snapshot| snapshot.time);
+                let update = self.last_update(volume).await;
+                if let Some(time) = update.filter(|time| chosen < Some(*time) && *time <= at) {
+                    self.console.note(&format!(
+                        "{} has a newer snapshot, from before the update of {time:.0}. Only `sampan app undo` uses that.",
+                        app.claims[&volume.claim.name]
+                    ));
+                }
+            }
             return Ok(());
         }
 

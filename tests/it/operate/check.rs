@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 
 use crate::node::kubelet::{IMAGE, Node};
 use crate::support::netns::{self, Namespace};
+use crate::support::process::ANY_DISK;
 use crate::support::{Scratch, attempt, eventually, image, output, run};
 
 /// Starts a node after `prepare` has changed its machine.
@@ -34,8 +35,9 @@ fn shell(namespace: &Namespace, script: &str) -> String {
 
 fn sampan(node: &Node, subcommand: &str) -> Command {
     let mut command = node.itself.command(env!("CARGO_BIN_EXE_sampan"));
+    // The node is not installed, so the commands know only the options that they are given.
     command
-        .args([subcommand, "--data-dir"])
+        .args([subcommand, ANY_DISK, "--data-dir"])
         .arg(&node.server.data_dir);
     command
         .arg("--resolv-conf")

@@ -222,7 +222,7 @@ impl Operator {
                 let update = self.last_update(volume).await;
                 if let Some(time) = update.filter(|time| chosen < Some(*time) && *time <= at) {
                     self.console.note(&format!(
-                        "{} has a newer snapshot, from before the update of {time:.0}. Only `sampan app undo` uses that.",
+                        "{} has a newer snapshot, from before the update of {time:.0}. To return to that one, run `sampan app undo`.",
                         app.claims[&volume.claim.name]
                     ));
                 }

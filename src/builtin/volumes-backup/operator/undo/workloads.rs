@@ -214,7 +214,7 @@ impl Operator {
                 match client::tag_state(name, &updates, &objects) {
                     client::TagState::Unchanged => {}
                     client::TagState::Unknown => self.console.note(&format!(
-                        "warning: Sampan cannot tell whether {name} got a newer image under the same tag after {time:.0}. Such an update has no snapshot, and this undo goes back further."
+                        "warning: Sampan cannot tell whether {name} got a newer image under the same tag after {time:.0}. If it did, that update has no snapshot, and this undo goes back further."
                     )),
                     client::TagState::MayHaveMoved => anyhow::bail!(
                         "nothing was changed: {name} may have got a newer image under the same tag, which has no snapshot; --before {id:.8} returns to {time:.0}, before the last recorded update"

@@ -20,6 +20,7 @@ pub mod part;
 pub mod resolv_conf;
 pub mod shutdown;
 pub mod task;
+pub mod text;
 pub mod watchdog;
 
 pub use backoff::Backoff;

@@ -19,6 +19,7 @@ pub(crate) mod selection;
 pub(crate) mod source;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unreadable;
 pub(crate) mod users;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

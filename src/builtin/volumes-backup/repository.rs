@@ -16,6 +16,7 @@ pub mod restic;
 pub mod setup;
 mod slow_link;
 pub mod snapshot;
+pub(crate) mod tag;
 pub mod version;
 
 use std::collections::BTreeMap;

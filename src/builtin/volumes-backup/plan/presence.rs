@@ -7,7 +7,6 @@ use jiff::Timestamp;
 use super::PlanError;
 use super::source::Copies;
 use crate::Volume;
-use crate::repository::listing::check_readable;
 use crate::repository::snapshot::{CLUSTER, Snapshot};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -58,9 +57,9 @@ impl Copies {
         complete.filter(|snapshot| !snapshot.is_foreign(&self.cluster))
     }
 
-    /// Passes if all snapshots could be read, and a backup of the cluster is among them.
-    pub(crate) fn check_lists_cluster(&self) -> Result<(), PlanError> {
-        check_readable(&self.unreadable)?;
+    /// Passes if all snapshots that may be of this claim or volume could be read, and a backup of the cluster is listed.
+    pub(crate) fn check_is_whole_for(&self, claim: &str, volume: &str) -> Result<(), PlanError> {
+        self.unreadable.check_for(claim, volume)?;
         self.check_has_cluster()
     }
 
@@ -72,9 +71,10 @@ impl Copies {
         }
     }
 
-    /// Passes if all snapshots could be read, and the last one that the volume's status records, or a later one, is among them.
+    /// Passes if all of the volume's snapshots could be read, and the last one that its status records, or a later one, is among them.
     pub(crate) fn check_lists(&self, volume: &Volume) -> Result<(), PlanError> {
-        check_readable(&self.unreadable)?;
+        self.unreadable
+            .check_for(&volume.claim_name(), &volume.name)?;
         let status = volume.status();
         let claim = volume.claim_name();
         if status.is_lost {
@@ -182,7 +182,7 @@ mod tests {
         };
         let copies = Copies {
             snapshots: vec![backup],
-            unreadable: ["0123abcd".to_owned()].into(),
+            unreadable: ["0123abcd".to_owned()].into_iter().collect(),
             ..Copies::default()
         };
         let cache = crate::tests::volume("cache");

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use sampan_client::ObjectKey;
 use sampan_types::backup::Status;
 use sampan_types::inventory::{DirectoryPosition, UnusedVolume};
+use sampan_util::text::shell_word;
 
 use super::PlanError;
 use super::order::DataCopy;
@@ -122,7 +123,7 @@ pub(crate) fn recovery<'a>(
         return Presence::absent_if(copies.check_has_cluster());
     }
     if has_opted_out {
-        return Presence::absent_if(copies.check_lists_cluster());
+        return Presence::absent_if(copies.check_is_whole_for(&volume.claim_name(), &volume.name));
     }
 
     let is_related = |snapshot: &&Snapshot| {
@@ -136,9 +137,13 @@ pub(crate) fn recovery<'a>(
                 volume.claim.namespace,
                 other.short_id()
             ),
-            directory: volume.path.display().to_string(),
+            directory: shell_word(&volume.path.to_string_lossy()),
         }),
-        None => Presence::absent_if(copies.check_lists_cluster().and(copies.check_lists(volume))),
+        None => Presence::absent_if(
+            copies
+                .check_is_whole_for(&volume.claim_name(), &volume.name)
+                .and(copies.check_lists(volume)),
+        ),
     }
 }
 
@@ -188,5 +193,9 @@ pub(crate) fn has_snapshot(volume: &Volume, copies: &Copies) -> Presence<()> {
     {
         return Presence::Present(());
     }
-    Presence::absent_if(copies.check_lists_cluster().and(copies.check_lists(volume)))
+    Presence::absent_if(
+        copies
+            .check_is_whole_for(&volume.claim_name(), &volume.name)
+            .and(copies.check_lists(volume)),
+    )
 }

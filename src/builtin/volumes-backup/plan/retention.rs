@@ -16,7 +16,6 @@ use super::PlanError;
 use super::dating::{self, MAX_GAP, PROBATION};
 use super::source::Copies;
 use crate::Volume;
-use crate::repository::listing::check_readable;
 use crate::repository::snapshot::{CLUSTER, Snapshot};
 
 const KEEP_LAST: usize = 3;
@@ -40,12 +39,20 @@ pub(crate) fn check_listing(
     volumes: &[Volume],
     has_cluster_backup: bool,
 ) -> Result<(), PlanError> {
-    check_readable(&copies.unreadable)?;
-    if has_cluster_backup {
-        copies.check_lists_cluster()?;
+    copies.unreadable.check_origins()?;
+    if has_cluster_backup && copies.unreadable.check_for(CLUSTER, "").is_ok() {
+        copies.check_has_cluster()?;
     }
+    // The last snapshot of the others may be the unreadable one, and none of theirs is forgotten.
+    let is_readable = |volume: &&Volume| {
+        copies
+            .unreadable
+            .check_for(&volume.claim_name(), &volume.name)
+            .is_ok()
+    };
     volumes
         .iter()
+        .filter(is_readable)
         .try_for_each(|volume| copies.check_lists(volume))
 }
 

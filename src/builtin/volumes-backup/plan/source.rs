@@ -1,7 +1,7 @@
 //! Which copy of a claim's data a restore uses. Pure.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use sampan_client::ObjectKey;
 use sampan_types::inventory::{Reason, UnusedVolume};
@@ -11,10 +11,11 @@ use super::PlanError;
 use super::order::DataCopy;
 use super::presence::Presence;
 use super::selection::Selection;
+use super::unreadable::UnreadableSnapshots;
 use crate::local_storage::inventory;
 use crate::local_storage::trash::TrashedVolume;
 use crate::repository::lineage;
-use crate::repository::listing::{Listing, check_readable};
+use crate::repository::listing::Listing;
 use crate::repository::restic::Restic;
 use crate::repository::snapshot::{CLUSTER, Snapshot};
 use crate::task::{Action, Destination, Extent};
@@ -120,8 +121,7 @@ pub(crate) struct Copies {
     pub(crate) unclaimed: Vec<UnusedVolume>,
     /// This cluster's lineage. Empty if no repository was listed.
     pub(crate) cluster: String,
-    /// See [`Listing::unreadable`].
-    pub(crate) unreadable: BTreeSet<String>,
+    pub(crate) unreadable: UnreadableSnapshots,
     /// The nodes whose trash is not known in full.
     pub(crate) silent_nodes: Vec<String>,
 }
@@ -188,7 +188,8 @@ impl Copies {
         }
 
         if selection.is_newest() {
-            check_readable(&self.unreadable)?;
+            let volume = present.map_or("", |volume| &volume.name);
+            self.unreadable.check_for(&host, volume)?;
         }
         let mut snapshot = own.map_or(found, Ok)?;
         // The last snapshots of a volume that is behind are of the very data that the owner replaces.
@@ -299,7 +300,7 @@ impl Copies {
         if self.cluster.is_empty() {
             return Presence::Absent;
         }
-        Presence::absent_if(self.check_lists_cluster())
+        Presence::absent_if(self.check_is_whole_for(&claim_name(claim), volume))
     }
 
     /// The newest copy of this very volume, or else of the claim. A later claim of the same name may have been an empty one.

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use anyhow::Context as _;
 
 use super::restic::{Call, Restic};
-use super::snapshot::{ResticSnapshot, Snapshot};
-use crate::plan::PlanError;
+use super::snapshot::{CLUSTER, ResticSnapshot, Snapshot};
+use crate::plan::unreadable::UnreadableSnapshots;
 
 const LIST: [&str; 3] = ["snapshots", "--json", "--no-lock"];
 const SHORT_ID_LENGTH: usize = 8;
@@ -19,19 +19,18 @@ pub struct Listing {
     pub snapshots: Vec<Snapshot>,
     /// The snapshots from before updates, which are used only on request.
     pub before_updates: Vec<Snapshot>,
-    /// The short IDs of the snapshots that could not be read. Any of them may be the newest of any claim.
-    pub unreadable: BTreeSet<String>,
+    pub unreadable: UnreadableSnapshots,
 }
 
 impl Listing {
     /// What the owner has to know if only the readable snapshots are used.
     pub fn warning(&self) -> Option<String> {
-        Some(check_readable(&self.unreadable).err()?.to_string())
+        Some(self.unreadable.check_all().err()?.to_string())
     }
 
     /// All snapshots. Fails if one cannot be read.
     pub fn whole(self) -> anyhow::Result<Vec<Snapshot>> {
-        check_readable(&self.unreadable)?;
+        self.unreadable.check_all()?;
         Ok(self.snapshots)
     }
 
@@ -41,31 +40,20 @@ impl Listing {
         self.snapshots
     }
 
-    /// Like [`Self::restorable`], but fails where an unreadable one could be the right choice: if the owner has named no time.
+    /// Like [`Self::restorable`], but fails where an unreadable one could be the right backup of the cluster: if the owner has named no time.
     pub fn candidates(
         self,
         has_time: bool,
         warn: impl FnOnce(&str),
     ) -> anyhow::Result<Vec<Snapshot>> {
         if !has_time {
-            check_readable(&self.unreadable)?;
+            self.unreadable.check_for(CLUSTER, "")?;
         }
         if let Some(warning) = self.warning() {
             warn(&warning);
         }
         Ok(self.restorable())
     }
-}
-
-pub(crate) fn check_readable(unreadable: &BTreeSet<String>) -> Result<(), PlanError> {
-    if unreadable.is_empty() {
-        return Ok(());
-    }
-    let first = Vec::from_iter(unreadable.iter().take(5).map(String::as_str));
-    Err(PlanError::Unreadable {
-        count: unreadable.len(),
-        ids: first.join(", "),
-    })
 }
 
 /// What a warning of restic means for a listing.
@@ -99,7 +87,7 @@ impl Restic {
     /// Takes no lock, so that a dead cluster's stale lock does not block its restore.
     pub fn list(&self) -> anyhow::Result<Listing> {
         let listing = self.list_expecting(&[])?;
-        if self.has_cache && !listing.unreadable.is_empty() {
+        if self.has_cache && listing.unreadable.check_origins().is_err() {
             // The damage may be in the cache.
             return self.uncached().list_expecting(&[]);
         }
@@ -142,11 +130,11 @@ impl Restic {
 
         let loaded = BTreeSet::from_iter(stored.iter().map(|snapshot| &snapshot.id));
         let missing = ids.iter().filter(|id| !loaded.contains(id));
-        let mut unreadable = output.skipped_snapshots;
+        let mut unreadable = UnreadableSnapshots::from_iter(output.skipped_snapshots);
         unreadable.extend(missing.map(|id| id[..SHORT_ID_LENGTH].to_owned()));
         Ok(Listing {
-            before_updates: Snapshot::before_updates(stored.clone())?,
-            snapshots: Snapshot::of_restic(stored)?,
+            before_updates: Snapshot::before_updates(&stored, &mut unreadable),
+            snapshots: Snapshot::of_restic(&stored, &mut unreadable),
             unreadable,
         })
     }

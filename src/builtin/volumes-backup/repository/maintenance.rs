@@ -16,6 +16,7 @@ use super::{NotSetUp, blocking, owner_password};
 use crate::Volume;
 use crate::plan::retention;
 use crate::plan::source::Copies;
+use crate::plan::unreadable::UnreadableSnapshots;
 
 pub(super) const MAX_IDS_PER_CALL: usize = 1000;
 pub(super) const CHECK_PARTS: u32 = 20;
@@ -30,9 +31,14 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
         .expects_snapshot();
     let lister = restic.clone();
     let mut listing = blocking(move || lister.list_verified()).await?;
-    let before_updates = std::mem::take(&mut listing.before_updates);
+    let mut before_updates = std::mem::take(&mut listing.before_updates);
+    before_updates.retain(|snapshot| !listing.unreadable.may_need(snapshot));
     let copies = Copies::of(&restic, listing);
     retention::check_listing(&copies, &recorded, has_backup).context("nothing was pruned")?;
+
+    if let Err(error) = copies.unreadable.check_all() {
+        tracing::warn!("the snapshots of some claims are not pruned: {error}");
+    }
 
     let all = copies.snapshots;
     let volumes: Vec<PersistentVolume> = client.list(None, &ListParams::default()).await?;
@@ -54,7 +60,13 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
     Config::write(client, json!({DELETED: json!(deleted).to_string()})).await?;
     blocking(move || {
         expire_updates(&restic, before_updates)?;
-        expire(&restic, &all, &policy, &deleted.expired(&policy))
+        expire(
+            &restic,
+            &all,
+            &copies.unreadable,
+            &policy,
+            &deleted.expired(&policy),
+        )
     })
     .await
 }
@@ -75,17 +87,24 @@ fn expire_updates(restic: &Restic, mut all: Vec<Snapshot>) -> anyhow::Result<()>
 pub(super) fn expire(
     restic: &Restic,
     all: &[Snapshot],
+    unreadable: &UnreadableSnapshots,
     policy: &Policy,
     expired_volumes: &BTreeSet<&str>,
 ) -> anyhow::Result<()> {
     let now = Timestamp::now().to_zoned(sampan_util::clock::local_zone());
-    let plan = retention::plan(
+    let mut plan = retention::plan(
         all,
         policy,
         &restic.repository.cluster,
         expired_volumes,
         &now,
     );
+
+    for kept in all.iter().filter(|snapshot| unreadable.may_need(snapshot)) {
+        plan.snapshots.remove(kept.id.as_str());
+        plan.receipts
+            .retain(|id| kept.receipt.as_deref() != Some(id));
+    }
 
     let forget = |ids: &BTreeSet<&str>| {
         let ids = Vec::from_iter(ids.iter().copied());
@@ -95,9 +114,11 @@ pub(super) fn expire(
     if !plan.snapshots.is_empty() {
         forget(&plan.snapshots)?;
         // restic may exit with 0 although it could not.
-        let left = restic.list()?.whole()?;
+        let left = restic.list()?;
+        left.unreadable.check_origins()?;
         anyhow::ensure!(
-            left.iter()
+            left.snapshots
+                .iter()
                 .all(|one| !plan.snapshots.contains(one.id.as_str())),
             "restic could not remove the expired snapshots; the repository may be append-only"
         );

@@ -338,12 +338,20 @@ pub async fn maintain(client: &Client, first: Restic) -> anyhow::Result<()> {
             return Ok(());
         }
         let policy = policy.known()?;
-        let all = second.list_verified()?.whole()?;
+        let listing = second.list_verified()?;
+        listing.unreadable.check_origins()?;
+        let all = listing.snapshots;
         // If that is wrong, a prune deletes all data.
         if all.is_empty() {
             return Ok(());
         }
-        maintenance::expire(&second, &all, &policy, &config.deleted().expired(&policy))
+        maintenance::expire(
+            &second,
+            &all,
+            &listing.unreadable,
+            &policy,
+            &config.deleted().expired(&policy),
+        )
     })
     .await?;
     Ok(Config::write(client, json!({CHECKED_PART: part.to_string()})).await?)

@@ -14,8 +14,8 @@ use crate::local_storage::claim::ClaimTemplate;
 
 /// On a snapshot that is incomplete unless its run has a receipt.
 pub(crate) const REQUIRED_TAG: &str = "needs-receipt";
-/// On a receipt, before the name of its run.
-pub(super) const RUN_TAG: &str = "receipt=";
+/// On a receipt, with the name of its run.
+pub(super) const RUN_TAG: &str = "receipt";
 const FILE: &str = "/receipt.json";
 const FORMAT: u32 = 1;
 
@@ -39,7 +39,7 @@ pub(crate) fn write(
     // A host of its own keeps it from expiring under a `restic forget` policy that the owner applies.
     let (host, tags) = (
         format!("--host=receipt-{run}"),
-        format!("--tag={OURS},{RUN_TAG}{run}"),
+        format!("--tag={OURS},{}", super::tag::encode(RUN_TAG, run)),
     );
     let call = Call {
         arguments: &[

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::jiff::Timestamp;
-use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use sampan_types::backup::{Consistency, NewerSnapshot, Position};
 use sampan_types::inventory::DirectoryPosition;
 use serde::{Deserialize, Serialize};
 
 use super::restic::{Call, Restic};
+use super::tag::{self, Tags};
 use super::{lineage, receipt};
+use crate::plan::unreadable::{SnapshotOrigin, UnreadableSnapshots};
 use crate::plan::{dating, history};
 use crate::update::history::Update;
 
@@ -17,13 +18,13 @@ use crate::update::history::Update;
 pub(crate) const OURS: &str = "sampan";
 /// Replaces [`OURS`] on a snapshot from before an update. That is uploaded late, so no version may take it for the newest.
 const BEFORE_UPDATE: &str = "sampan-before-update";
-/// Nodes refuse a repository with a format that they do not know, but ignore unknown tags.
+/// A snapshot of another format is unreadable, and versions up to 0.6 refuse its whole repository. Unknown tags are ignored.
 const FORMAT: &str = "1";
 /// Numbers the tags within the format. Those of schema 2 hold an [`Order`]; version 0.3 and older wrote no such number.
 const SCHEMA: &str = "2";
 const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
 const TRACKED_TAG: &str = "tracked";
-/// Its value is the [`Update`] as percent-encoded JSON.
+/// Its value is the [`Update`] as JSON.
 const UPDATE_TAG: &str = "update";
 /// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
 pub const CLUSTER: &str = "cluster";
@@ -133,6 +134,20 @@ pub(super) struct ResticSnapshot {
     time: Option<Timestamp>,
 }
 
+impl ResticSnapshot {
+    /// `None` unless its host is the cluster or has the form of a claim.
+    fn origin(&self, tags: &Tags<'_>) -> Option<SnapshotOrigin> {
+        let is_name = |name: &str| sampan_api::names::dns1123_subdomain(name).is_empty();
+        let claim = self.hostname.split_once('/');
+        let is_claim = claim.is_some_and(|(namespace, name)| is_name(namespace) && is_name(name));
+        (is_claim || self.hostname == CLUSTER).then(|| SnapshotOrigin {
+            host: self.hostname.clone(),
+            volume: tags.text("volume"),
+            run: tags.text("run"),
+        })
+    }
+}
+
 impl Snapshot {
     /// The arguments of `restic backup` that describe it.
     pub(crate) fn arguments(&self) -> [String; 2] {
@@ -161,84 +176,97 @@ impl Snapshot {
         ]
         .into_iter()
         .filter(|(_, id)| !id.is_empty());
-        let mut optional = Vec::from_iter(known.map(|(key, id)| format!("{key}={id}")));
+        let mut optional = Vec::from_iter(known.map(|(key, id)| tag::encode(key, id)));
         optional.extend(self.order.tags());
-        optional.extend(self.update.iter().map(|update| {
-            // restic splits tags at commas.
-            let text = serde_json::json!(update).to_string();
-            format!(
-                "{UPDATE_TAG}={}",
-                utf8_percent_encode(&text, NON_ALPHANUMERIC)
-            )
-        }));
+        optional.extend(
+            self.update
+                .iter()
+                .map(|update| tag::encode(UPDATE_TAG, serde_json::json!(update))),
+        );
         optional.extend(self.is_tracked.then(|| TRACKED_TAG.to_owned()));
         optional.extend(self.has_older_volumes.then(|| OLDER_VOLUMES_TAG.to_owned()));
-        let optional = String::from_iter(optional.iter().map(|tag| format!(",{tag}")));
+        let required = [
+            owner.to_owned(),
+            consistency.to_owned(),
+            tag::encode("format", FORMAT),
+            tag::encode("taken", time),
+            tag::encode("run", run),
+            tag::encode("volume", volume),
+            tag::encode("node", node),
+            tag::encode("class", storage_class),
+            tag::encode("capacity", capacity),
+            tag::encode("bytes", bytes),
+            tag::encode("allocated", allocated_bytes),
+            tag::encode("sparse", has_holes),
+        ];
         [
             format!("--host={}", self.host),
-            format!(
-                "--tag={owner},{consistency},format={FORMAT},taken={time},run={run},volume={volume},node={node},\
-                 class={storage_class},capacity={capacity},bytes={bytes},allocated={allocated_bytes},sparse={has_holes}{optional}"
-            ),
+            format!("--tag={}", [&required[..], &optional].concat().join(",")),
         ]
     }
 
     /// Those that are ours, oldest first.
-    pub(super) fn of_restic(stored: Vec<ResticSnapshot>) -> anyhow::Result<Vec<Self>> {
-        let mut all = Self::with_tag(stored, OURS)?;
+    pub(super) fn of_restic(
+        stored: &[ResticSnapshot],
+        unreadable: &mut UnreadableSnapshots,
+    ) -> Vec<Self> {
+        let mut all = Self::with_tag(stored, OURS, unreadable);
         history::sort(&mut all);
         dating::mark(&mut all, Timestamp::now());
-        Ok(all)
+        all
     }
 
     /// Those from before updates, in the order of their uploads.
-    pub(super) fn before_updates(stored: Vec<ResticSnapshot>) -> anyhow::Result<Vec<Self>> {
-        let mut all = Self::with_tag(stored, BEFORE_UPDATE)?;
+    pub(super) fn before_updates(
+        stored: &[ResticSnapshot],
+        unreadable: &mut UnreadableSnapshots,
+    ) -> Vec<Self> {
+        let mut all = Self::with_tag(stored, BEFORE_UPDATE, unreadable);
         all.sort_by_key(|snapshot| snapshot.uploaded);
-        Ok(all)
+        all
     }
 
-    fn with_tag(mut stored: Vec<ResticSnapshot>, owner: &str) -> anyhow::Result<Vec<Self>> {
-        stored.retain(|snapshot| snapshot.tags.iter().flatten().any(|tag| tag == owner));
-        let receipts = BTreeMap::from_iter(stored.iter().filter_map(|one| {
-            let run = one
-                .tags
-                .iter()
-                .flatten()
-                .find_map(|tag| tag.strip_prefix(receipt::RUN_TAG))?;
-            Some((run.to_owned(), one.id.clone()))
-        }));
+    fn with_tag(
+        stored: &[ResticSnapshot],
+        owner: &str,
+        unreadable: &mut UnreadableSnapshots,
+    ) -> Vec<Self> {
+        let tagged = stored.iter().map(|snapshot| {
+            (
+                snapshot,
+                Tags::read(snapshot.tags.as_deref().unwrap_or_default()),
+            )
+        });
+        let own = Vec::from_iter(tagged.filter(|(_, tags)| tags.has(owner)));
+        let receipts = own.iter().filter(|(_, tags)| tags.has(receipt::RUN_TAG));
+        let receipts = BTreeMap::from_iter(
+            receipts.map(|(snapshot, tags)| (tags.text(receipt::RUN_TAG), snapshot.id.clone())),
+        );
 
         let mut all = Vec::new();
-        for ResticSnapshot {
-            id,
-            hostname,
-            tags,
-            time: uploaded,
-        } in stored
-        {
-            let tags = tags.unwrap_or_default();
-            let values: BTreeMap<&str, &str> = tags
-                .iter()
-                .map(|tag| tag.split_once('=').unwrap_or((tag, "")))
-                .collect();
-            let text = |key: &str| values.get(key).copied().unwrap_or_default().to_owned();
-            let Ok(time) = text("taken").parse() else {
+        for (stored, tags) in own {
+            let text = |key: &str| tags.text(key);
+            // A receipt, or another program's snapshot.
+            if !tags.has("format") && !tags.has("taken") {
+                continue;
+            }
+            let Some(time) = text("taken")
+                .parse()
+                .ok()
+                .filter(|_| text("format") == FORMAT)
+            else {
+                unreadable.insert(format!("{:.8}", stored.id), stored.origin(&tags));
                 continue;
             };
-            anyhow::ensure!(
-                text("format") == FORMAT,
-                "the repository holds snapshots of a newer version of Sampan; upgrade this one"
-            );
             let mut worst_first = Consistency::ALL.into_iter().rev();
             let receipt = receipts.get(&text("run")).cloned();
-            let is_proven = receipt.is_some() || !values.contains_key(receipt::REQUIRED_TAG);
+            let is_proven = receipt.is_some() || !tags.has(receipt::REQUIRED_TAG);
             all.push(Self {
-                id,
-                host: hostname,
+                id: stored.id.clone(),
+                host: stored.hostname.clone(),
                 time,
                 consistency: worst_first
-                    .find(|one| values.contains_key(one.name()))
+                    .find(|one| tags.has(one.name()))
                     .filter(|_| is_proven)
                     .unwrap_or_default(),
                 run: text("run"),
@@ -251,22 +279,19 @@ impl Snapshot {
                 allocated_bytes: text("allocated").parse().unwrap_or(0),
                 has_holes: text("sparse") == "true",
                 cluster: text("cluster"),
-                is_tracked: values.contains_key(TRACKED_TAG),
+                is_tracked: tags.has(TRACKED_TAG),
                 behind: text("behind"),
                 order: Order::of_tags(text),
-                has_older_volumes: values.contains_key(OLDER_VOLUMES_TAG),
+                has_older_volumes: tags.has(OLDER_VOLUMES_TAG),
                 receipt,
-                is_disowned: values.contains_key(Consistency::Incomplete.name()),
-                uploaded: uploaded.unwrap_or(time),
+                is_disowned: tags.has(Consistency::Incomplete.name()),
+                uploaded: stored.time.unwrap_or(time),
                 is_misdated: false,
                 is_before_update: owner == BEFORE_UPDATE,
-                update: serde_json::from_str(
-                    &percent_decode_str(&text(UPDATE_TAG)).decode_utf8_lossy(),
-                )
-                .ok(),
+                update: serde_json::from_str(&text(UPDATE_TAG)).ok(),
             });
         }
-        Ok(all)
+        all
     }
 
     /// Whether it is known to be neither of this cluster nor of one from which that was restored.
@@ -370,7 +395,71 @@ mod tests {
         {"id":"cc","hostname":"laptop","tags":["sampan"]}]"#;
 
     fn parse_all(json: &str) -> anyhow::Result<Vec<Snapshot>> {
-        Snapshot::of_restic(serde_json::from_str(json)?)
+        let stored: Vec<ResticSnapshot> = serde_json::from_str(json)?;
+        let mut unreadable = UnreadableSnapshots::default();
+        let all = Snapshot::of_restic(&stored, &mut unreadable);
+        unreadable.check_all()?;
+        Ok(all)
+    }
+
+    /// The snapshot as restic stores it, which splits and trims the tags.
+    fn store(snapshot: &Snapshot, more_tags: &str) -> Vec<ResticSnapshot> {
+        let [_, tags] = snapshot.arguments();
+        let tags = format!("{}{more_tags}", &tags["--tag=".len()..]);
+        vec![ResticSnapshot {
+            id: snapshot.id.clone(),
+            hostname: snapshot.host.clone(),
+            tags: Some(tags.split(',').map(|tag| tag.trim().to_owned()).collect()),
+            time: None,
+        }]
+    }
+
+    #[test]
+    fn a_value_adds_no_tag() {
+        let hostile = || " a,format=2,volume=other,%2C\n\"ü ".to_owned();
+        let taken = Snapshot {
+            run: hostile(),
+            volume: hostile(),
+            node: hostile(),
+            storage_class: hostile(),
+            capacity: hostile(),
+            static_uid: hostile(),
+            behind: hostile(),
+            consistency: Consistency::Stopped,
+            ..Snapshot::default()
+        };
+        let mut unreadable = UnreadableSnapshots::default();
+        let stored = store(&taken, "");
+        assert_eq!(Snapshot::with_tag(&stored, OURS, &mut unreadable), [taken]);
+    }
+
+    #[test]
+    fn an_image_that_version_0_6_did_not_encode_forges_nothing() {
+        let taken = Snapshot {
+            is_before_update: true,
+            volume: "own".to_owned(),
+            consistency: Consistency::Stopped,
+            ..Snapshot::default()
+        };
+        let stored = store(
+            &taken,
+            ",image=web,format=2,volume=other,sampan,cluster=x,live,receipt=1",
+        );
+        let mut unreadable = UnreadableSnapshots::default();
+        assert_eq!(Snapshot::of_restic(&stored, &mut unreadable), []);
+        assert_eq!(Snapshot::before_updates(&stored, &mut unreadable), [taken]);
+        assert_eq!(unreadable.check_all(), Ok(()));
+    }
+
+    #[test]
+    fn a_snapshot_that_is_not_understood_is_named_with_its_claim() {
+        let stored = r#"[{"id":"0123abcd99","hostname":"guest/data","tags":["sampan","format=2"]},
+            {"id":"4567abcd99","hostname":"home/db","tags":["sampan","format=1","taken=soon"]}]"#;
+        let error = parse_all(stored).unwrap_err().to_string();
+        assert!(
+            error.contains("0123abcd of guest/data") && error.contains("4567abcd of home/db"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -381,16 +470,10 @@ mod tests {
             consistency: Consistency::Stopped,
             ..Snapshot::default()
         };
-        let [_, tags] = taken.arguments();
-        let tags = tags["--tag=".len()..].split(',').map(str::to_owned);
-        let stored = vec![ResticSnapshot {
-            id: String::new(),
-            hostname: String::new(),
-            tags: Some(tags.collect()),
-            time: None,
-        }];
-        assert!(Snapshot::of_restic(stored.clone()).unwrap().is_empty());
-        assert_eq!(Snapshot::before_updates(stored).unwrap(), [taken]);
+        let stored = store(&taken, "");
+        let mut unreadable = UnreadableSnapshots::default();
+        assert!(Snapshot::of_restic(&stored, &mut unreadable).is_empty());
+        assert_eq!(Snapshot::before_updates(&stored, &mut unreadable), [taken]);
     }
 
     #[test]

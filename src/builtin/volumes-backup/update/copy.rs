@@ -20,6 +20,7 @@ use crate::local_storage::trash::Trash;
 use crate::repository::control::{Control, Reserve};
 use crate::repository::restic::{Call, Restic};
 use crate::repository::snapshot::Snapshot;
+use crate::repository::tag;
 use crate::stage::entry::{Activity, unless_gone};
 use crate::stage::{self, Pass, Stage};
 use crate::static_volume::excludes::Excludes;
@@ -129,7 +130,7 @@ impl LocalCopy {
         options.extend(
             self.images
                 .iter()
-                .map(|image| format!("--tag=image={image}")),
+                .map(|image| format!("--tag={}", tag::encode(tag::IMAGE, image))),
         );
         let mut arguments = vec!["backup", "--json", DATA];
         arguments.extend(options.iter().map(String::as_str));

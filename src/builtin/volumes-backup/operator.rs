@@ -8,6 +8,7 @@ mod heartbeat;
 mod hold;
 mod import;
 mod namespace;
+mod pod_security;
 mod protect;
 mod relocate;
 mod replace;

@@ -8,7 +8,7 @@ use sampan_client::ListParams;
 use super::{NotReady, OlderNode, Operator};
 use crate::Volume;
 use crate::overlap::Overlap;
-use crate::plan::users::{ClusterObjects, Mount, VolumeUser};
+use crate::plan::users::{ClusterObjects, Mount, VolumeUser, batches};
 use crate::task::Action;
 
 impl Operator {
@@ -18,8 +18,10 @@ impl Operator {
         volumes: &[Volume],
     ) -> anyhow::Result<Vec<(Volume, Vec<VolumeUser>)>> {
         let all = ListParams::default();
+        let workloads = self.workloads("").await?;
         let objects = ClusterObjects {
-            workloads: self.workloads("").await?,
+            without_host_paths: self.scopes_without_host_paths(&workloads).await,
+            workloads,
             nodes: self.list_json("Node", "", &all).await?,
             claims: self.list_json("PersistentVolumeClaim", "", &all).await?,
             volumes: self.list_json("PersistentVolume", "", &all).await?,
@@ -39,9 +41,15 @@ impl Operator {
                 .into_iter()
                 .partition(|mount| has_claim_of(mount, &volume));
             // Provisioned volumes never overlap each other, so most commands need not ask the node.
-            others.retain(|mount| {
-                volume.is_static || !provisioned.iter().any(|other| has_claim_of(mount, other))
-            });
+            let is_provisioned =
+                |mount: &Mount| provisioned.iter().any(|other| has_claim_of(mount, other));
+            let sources = others
+                .iter()
+                .filter(|mount| volume.is_static && is_provisioned(mount));
+            let sources = BTreeSet::from_iter(sources.map(|mount| mount.source.clone()));
+            // Any editor can write any number of `subPath`s, so they count only in a volume that overlaps.
+            let near = self.overlaps(&volume, Vec::from_iter(sources)).await?;
+            others.retain(|mount| !is_provisioned(mount) || near.contains_key(&mount.source));
 
             let paths = BTreeSet::from_iter(others.iter().map(|mount| mount.path.clone()));
             let mut overlaps = self.overlaps(&volume, Vec::from_iter(paths)).await?;
@@ -63,17 +71,21 @@ impl Operator {
         if paths.is_empty() || volume.replicated().is_some() {
             return Ok(by_name(volume, paths));
         }
-        let action = Action::FindOverlaps {
-            volume: volume.name.clone(),
-            paths: paths.clone(),
-        };
-        match self.run(&volume.node, action).await {
-            Err(error) if error.is::<NotReady>() || error.is::<OlderNode>() => {
-                self.console.note(&format!("note: node {} is down or runs an older version, so an app that uses claim {} through a link goes unnoticed", volume.node, volume.claim.name));
-                Ok(by_name(volume, paths))
+        let mut overlaps = BTreeMap::new();
+        for batch in batches(paths.clone()) {
+            let action = Action::FindOverlaps {
+                volume: volume.name.clone(),
+                paths: batch,
+            };
+            match self.run(&volume.node, action).await {
+                Err(error) if error.is::<NotReady>() || error.is::<OlderNode>() => {
+                    self.console.note(&format!("note: node {} is down or runs an older version, so an app that uses claim {} through a link goes unnoticed", volume.node, volume.claim.name));
+                    return Ok(by_name(volume, paths));
+                }
+                outcome => overlaps.extend(outcome?.overlaps),
             }
-            outcome => Ok(outcome?.overlaps),
         }
+        Ok(overlaps)
     }
 
     /// The lines that a question about exchanging these volumes has for other apps, each after a line break, and whether

@@ -6,12 +6,16 @@ use std::path::{Path, PathBuf};
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_types::app::{App, workload_of};
+use sampan_util::text::is_unprintable;
 use serde_json::Value;
 
 use crate::overlap::Overlap;
 use crate::update::workload::{self, CONTAINER_LISTS, pod_spec};
 
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+const MAX_PATH_BYTES: usize = 4096;
+/// An eighth of what all annotations of an object may have. The response takes up to twice as much.
+const MAX_BATCH_BYTES: usize = 32 * 1024;
 
 /// The objects that say who uses a directory.
 #[derive(Default)]
@@ -21,6 +25,39 @@ pub(crate) struct ClusterObjects {
     pub(crate) claims: Vec<Value>,
     pub(crate) volumes: Vec<Value>,
     pub(crate) nodes: Vec<Value>,
+    /// Where Pod Security refuses every new Pod with a `hostPath`.
+    pub(crate) without_host_paths: BTreeSet<SecurityScope>,
+}
+
+/// What decides whether Pod Security allows a `hostPath`: the namespace's level, unless the RuntimeClass is exempt.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SecurityScope {
+    pub(crate) namespace: String,
+    pub(crate) runtime_class: Option<String>,
+}
+
+impl SecurityScope {
+    fn of(workload: &Value) -> Self {
+        Self {
+            namespace: workload.namespace().to_owned(),
+            runtime_class: pod_spec(workload)["runtimeClassName"]
+                .as_str()
+                .map(str::to_owned),
+        }
+    }
+
+    /// Those of the workloads whose templates have a `hostPath`.
+    pub(crate) fn with_host_paths(workloads: &[Value]) -> BTreeSet<Self> {
+        let has_host_path = |object: &&Value| {
+            let mut volumes = pod_spec(object).list("volumes").iter();
+            object["kind"] != "Pod" && volumes.any(|volume| volume.has("hostPath"))
+        };
+        workloads
+            .iter()
+            .filter(has_host_path)
+            .map(Self::of)
+            .collect()
+    }
 }
 
 /// One use of a path on a node.
@@ -76,7 +113,7 @@ impl VolumeUser {
         };
         Some(
             format!("{} is used by {app}, which {effect}.", path.display())
-                .replace(char::is_control, " "),
+                .replace(is_unprintable, " "),
         )
     }
 }
@@ -101,7 +138,10 @@ impl ClusterObjects {
             if pinned.is_some_and(|pinned| !names.contains(&pinned)) {
                 continue;
             }
-            for volume in spec.list("volumes") {
+            // A Pod that exists has been admitted, perhaps before the level was raised.
+            let is_refused = object["kind"] != "Pod"
+                && self.without_host_paths.contains(&SecurityScope::of(object));
+            for volume in spec.list("volumes").iter().filter(|_| !is_refused) {
                 if let Some(path) = volume.at("hostPath.path").as_str() {
                     mounts.extend(mounts_of(object, &app, volume.text("name"), path, None));
                 }
@@ -239,6 +279,28 @@ fn key_of(object: &Value) -> ObjectKey {
     ObjectKey::new(object.namespace(), object.name())
 }
 
+/// Splits paths into requests that fit into a Node's annotations. A path that the kernel would refuse is left out.
+pub(crate) fn batches(paths: impl IntoIterator<Item = PathBuf>) -> Vec<Vec<PathBuf>> {
+    let mut batches: Vec<Vec<PathBuf>> = Vec::new();
+    let mut free_bytes = 0;
+    for path in paths
+        .into_iter()
+        .filter(|path| path.as_os_str().len() < MAX_PATH_BYTES)
+    {
+        // JSON takes six bytes for a control character.
+        let bytes = serde_json::to_string(&path).map_or(0, |text| text.len()) + 1;
+        if bytes > free_bytes {
+            batches.push(Vec::new());
+            free_bytes = MAX_BATCH_BYTES;
+        }
+        free_bytes = free_bytes.saturating_sub(bytes);
+        if let Some(last) = batches.last_mut() {
+            last.push(path);
+        }
+    }
+    batches
+}
+
 /// The apps beside `own` whose data a volume may hold. A claim that nothing mounts is not another app's for that.
 pub(crate) fn other_writers(own: &App, claim: &ObjectKey, users: &[VolumeUser]) -> Vec<String> {
     let itself = format!("PersistentVolumeClaim/{}", claim.name);
@@ -268,11 +330,40 @@ mod tests {
     }
 
     #[test]
+    fn a_workload_that_pod_security_refuses_is_no_user_but_its_pod_is() {
+        let workloads =
+            ["Deployment", "Pod"].map(|kind| user(kind, "web", "pi", "/srv", json!({})));
+        let objects = ClusterObjects {
+            without_host_paths: SecurityScope::with_host_paths(&workloads),
+            workloads: workloads.to_vec(),
+            ..ClusterObjects::default()
+        };
+        let apps = objects
+            .mounts_on("pi")
+            .into_iter()
+            .map(|mount| mount.app.name);
+        assert_eq!(Vec::from_iter(apps), ["Pod/web"]);
+    }
+
+    #[test]
+    fn any_number_of_paths_goes_in_small_requests() {
+        let paths = (0..80).map(|index| PathBuf::from(format!("/{index}/{}", "a".repeat(3500))));
+        let batches = batches(paths.clone().chain(["b".repeat(100_000).into()]));
+        assert_eq!(batches.concat(), Vec::from_iter(paths));
+        assert!(
+            batches
+                .iter()
+                .all(|batch| json!(batch).to_string().len() <= MAX_BATCH_BYTES + 1)
+        );
+    }
+
+    #[test]
     fn pods_stopped_workloads_and_unused_claims_are_users() {
         let mut ended = user("Pod", "ended", "pi", "/srv/share", json!({}));
         ended["status"] = json!({"phase": "Succeeded"});
         let objects = ClusterObjects {
             nodes: Vec::new(),
+            without_host_paths: BTreeSet::new(),
             workloads: vec![
                 ended,
                 user("Pod", "elsewhere", "nas", "/srv/share", json!({})),

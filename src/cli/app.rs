@@ -5,7 +5,7 @@ use std::sync::Arc;
 use clap::{Arg, ArgMatches, Command};
 use jiff::Timestamp;
 use sampan_client::Client;
-use sampan_compose::commands::{ClusterAccess, Session, printable};
+use sampan_compose::commands::{ClusterAccess, Session};
 use sampan_types::app::AppKind;
 use sampan_volumes_backup::operator::{AppContents, Operator, RestoreRequest};
 use sampan_volumes_backup::repository::restic::Restic;
@@ -185,7 +185,7 @@ impl Invocation<'_> {
                 let request = undo::request_for_app(
                     self.matches,
                     app,
-                    &format!("sampan app undo {} -n {}", app.app.name, app.app.namespace),
+                    &format!("sampan app undo {}", app.app.arguments()),
                 )?;
                 match self.project {
                     Some(session) => self.say(session.undo(None, request).await?),
@@ -276,7 +276,7 @@ impl Invocation<'_> {
     fn say(&self, lines: Vec<String>) {
         self.terminal.clear();
         for line in lines {
-            print::say(printable(&line));
+            print::say(line);
         }
     }
 }

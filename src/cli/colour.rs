@@ -35,10 +35,10 @@ const MARKS: [(&str, u8); 4] = [
 pub(crate) fn say(text: impl Display) {
     let variable = |name| std::env::var_os(name).unwrap_or_default();
     if print::is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb" {
-        text.to_string()
+        sampan_util::text::printable(&text.to_string())
             .split('\n')
             .map(highlight)
-            .for_each(print::say);
+            .for_each(print::say_styled);
     } else {
         print::say(text);
     }

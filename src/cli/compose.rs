@@ -13,13 +13,14 @@ use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_compose::commands::{
     self, Choices, ContainerRow, ContainerState, DownOptions, ExecOptions, LogOptions, PullPolicy,
-    RunOptions, Session, StartOptions, UpOptions, printable,
+    RunOptions, Session, StartOptions, UpOptions,
 };
 use sampan_compose::convert;
 use sampan_compose::diagnostic::Diagnostic;
 use sampan_compose::load::{self, LoadOptions, LoadedProject};
 use sampan_compose::model::Project;
 use sampan_compose::plan::Plan;
+use sampan_util::text::{one_line, shell_word};
 use serde_json::json;
 
 use self::flags::{Action, COMMAND, SERVICE};
@@ -44,7 +45,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     };
     invocation
         .run()
-        .map_err(|error| anyhow::anyhow!(printable(&sampan_util::chain(&*error))))
+        .map_err(|error| anyhow::anyhow!(sampan_util::chain(&*error)))
 }
 
 fn load_options(matches: &ArgMatches) -> anyhow::Result<LoadOptions> {
@@ -192,7 +193,7 @@ impl Invocation<'_> {
             }
             // A prompt may still be reading the terminal.
             for line in result.unwrap_or_else(|| std::process::exit(130))? {
-                print::say(printable(&line));
+                print::say(line);
             }
             Ok(())
         })
@@ -219,7 +220,7 @@ impl Invocation<'_> {
                 let mut request = crate::undo::request_for_app(
                     self.arguments,
                     &app,
-                    &format!("sampan compose -p {} undo", app.app.name),
+                    &format!("sampan compose -p {} undo", shell_word(&app.app.name)),
                 )?;
                 request.is_strict = false;
                 return Ok(session.undo(project, request).await?);
@@ -288,7 +289,7 @@ impl Invocation<'_> {
             ("profiles", config.profiles()),
         ];
         print_document(&match lists.iter().find(|(flag, _)| self.flag(flag)) {
-            Some((_, names)) => names.iter().map(|name| printable(name) + "\n").collect(),
+            Some((_, names)) => names.iter().map(|name| one_line(name) + "\n").collect(),
             None if self.is_json() => config.to_json(),
             None => config.to_yaml(),
         })

@@ -5,6 +5,8 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
+use sampan_util::text::is_unprintable;
+
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
 
@@ -17,7 +19,7 @@ pub(crate) fn is_interactive() -> bool {
 
 /// Lists what goes, and fails unless the user agrees.
 pub(crate) fn ask(heading: &str, items: &[String]) -> anyhow::Result<()> {
-    let item = |text: &String| format!("  {}\n", text.replace(char::is_control, " "));
+    let item = |text: &String| format!("  {}\n", text.replace(is_unprintable, " "));
     let items = String::from_iter(items.iter().map(item));
     show(&format!("{heading}\n{items}Continue? [y/N] "))?;
     check_answer(&read_answer()?)
@@ -56,6 +58,7 @@ pub(crate) fn ask_with_timeout(effect: &str) -> anyhow::Result<()> {
 }
 
 fn show(question: &str) -> io::Result<()> {
+    let question = sampan_util::text::printable(question);
     // On the terminal itself: a question in a log file would look like a command that hangs.
     let terminal = io::stdin().as_fd().try_clone_to_owned().map(File::from);
     let shown = terminal.and_then(|mut terminal| terminal.write_all(question.as_bytes()));

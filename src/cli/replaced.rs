@@ -13,6 +13,7 @@ use sampan_backup::replaced::{self, ClusterVolumes, Kind, Listing, Needs, Replac
 use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_types::inventory::Inventory;
+use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::inventory;
 use sampan_volumes::local_storage::trash::Trash;
 use serde_json::{Value, json};
@@ -139,7 +140,7 @@ fn select<'a>(
 }
 
 fn shown(data: &ReplacedData) -> String {
-    data.path.to_string_lossy().replace(char::is_control, "?")
+    data.path.to_string_lossy().replace(is_unprintable, "?")
 }
 
 /// Empty if the cluster does not respond.

@@ -11,6 +11,7 @@ use sampan_cluster::bootstrap_token::{self, TokenInfo};
 use sampan_config::Settings;
 use sampan_config::units;
 use sampan_pki::JoinToken;
+use sampan_util::text::is_unprintable;
 use serde_json::Value;
 use serde_json::json;
 
@@ -189,7 +190,7 @@ fn table(tokens: &[TokenInfo], now: Timestamp) -> Vec<String> {
             .expires
             .map_or("<never>".to_owned(), |at| format!("{at:.0}"));
         // A description must not move the cursor or forge a row.
-        let description = token.description.replace(char::is_control, " ");
+        let description = token.description.replace(is_unprintable, " ");
         lines.push(row(&token.id, &ttl, &expires, &description));
     }
     lines

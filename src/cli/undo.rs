@@ -8,6 +8,7 @@ use sampan_client::Client;
 use sampan_diagnose::Subject;
 use sampan_diagnose::kind::{Kind, SubjectError, check_name};
 use sampan_types::app::AppKind;
+use sampan_util::text::shell_word;
 use sampan_volumes_backup::operator::{AppContents, Operator, UndoRequest};
 use sampan_volumes_backup::update::undo::{UndoSubject, UpdateChoice};
 
@@ -121,7 +122,7 @@ pub(crate) fn included(
 /// For the command that continues an interrupted one.
 fn exclusions(matches: &ArgMatches) -> String {
     values(matches, EXCLUDE)
-        .map(|text| format!(" --{EXCLUDE}='{}'", text.replace('\'', r"'\''")))
+        .map(|text| format!(" --{EXCLUDE}={}", shell_word(text)))
         .collect()
 }
 

@@ -4,12 +4,16 @@ use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_api::json::Json as _;
+use sampan_util::text::{bounded, shell_word};
 use serde_json::Value;
 
 use crate::keys;
 
 const RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
 const INSTANCE_LABEL: &str = "app.kubernetes.io/instance";
+const MAX_NAME_BYTES: usize = 253;
+/// As long as the longest path.
+const MAX_TITLE_BYTES: usize = 4096;
 
 /// The workloads that an owner thinks of as one program.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +39,15 @@ impl App {
         self.name.rsplit('/').next().unwrap_or_default()
     }
 
+    /// `NAME -n NAMESPACE`, for a command that the owner pastes.
+    pub fn arguments(&self) -> String {
+        format!(
+            "{} -n {}",
+            shell_word(&self.name),
+            shell_word(&self.namespace)
+        )
+    }
+
     /// The app of a workload or a claim. For a Pod, pass its workload if that exists: Helm annotates only what it creates.
     pub fn of(object: &Value) -> Self {
         let label = |key: &str| {
@@ -46,6 +59,7 @@ impl App {
             (AppKind::ComposeProject, project.to_owned())
         } else if let Some(instance) = object
             .annotation(RELEASE_ANNOTATION)
+            .filter(|release| is_name(release))
             .or(label(INSTANCE_LABEL))
         {
             (AppKind::Instance, instance.to_owned())
@@ -69,18 +83,25 @@ impl fmt::Display for App {
         } = self;
         match kind {
             AppKind::ComposeProject => write!(out, "project {name}"),
-            AppKind::Instance => {
-                write!(out, "app {} in namespace {namespace}", name.escape_debug())
-            }
+            AppKind::Instance => write!(out, "app {name} in namespace {namespace}"),
             AppKind::Workload => write!(out, "{name} in namespace {namespace}"),
         }
     }
 }
 
+/// Whether the text can name a release or a workload. The API validates neither annotations nor the names of owners.
+fn is_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    text.len() <= MAX_NAME_BYTES
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(is_allowed)
+}
+
 /// The `KIND/NAME` of the workload that has made a Pod, a ReplicaSet or a Job, or else of the object itself.
 pub fn workload_of(object: &Value) -> String {
     let is_made = ["Pod", "ReplicaSet", "Job"].contains(&object.text("kind"));
-    let Some(owner) = object.controller().filter(|_| is_made) else {
+    let is_workload = |owner: &&Value| is_name(owner.text("kind")) && is_name(owner.text("name"));
+    let Some(owner) = object.controller().filter(|_| is_made).filter(is_workload) else {
         return format!("{}/{}", object.text("kind"), object.name());
     };
     let hash = object.text("metadata.labels.pod-template-hash");
@@ -114,7 +135,7 @@ pub fn volume_title(claim: &Value, namespace: &Value) -> String {
         Some(relative) => format!("./{relative}"),
         None => below(keys::COMPOSE_NAME, '_').unwrap_or(source).to_owned(),
     };
-    title.replace(char::is_control, " ")
+    bounded(&title, MAX_TITLE_BYTES)
 }
 
 #[cfg(test)]
@@ -122,6 +143,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn text_that_is_no_name_names_no_app() {
+        let long = "a".repeat(300);
+        for text in ["$(>marker)/photos", "a\nb", "\x1b[2J", "--yes", "", &long] {
+            let owner = json!({"kind": "Job", "name": text, "controller": true});
+            let metadata = json!({"namespace": "home", "name": "web", "annotations": {RELEASE_ANNOTATION: text}, "ownerReferences": [owner]});
+            let app = App::of(&json!({"kind": "Pod", "metadata": metadata}));
+            assert_eq!(app.arguments(), "Pod/web -n home", "{text:?}");
+        }
+    }
 
     #[test]
     fn a_project_comes_before_a_release_a_label_and_the_workload() {

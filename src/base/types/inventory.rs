@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
+use sampan_util::text::is_unprintable;
 use serde::{Deserialize, Serialize};
 
 use crate::{annotation, keys};
@@ -104,7 +105,7 @@ impl UnusedVolume {
             self.since,
             self.command()
         );
-        line.replace(char::is_control, " ")
+        line.replace(is_unprintable, " ")
     }
 
     /// Whether its command is safe to paste into a shell.

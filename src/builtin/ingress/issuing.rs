@@ -162,6 +162,7 @@ impl State {
 /// The command that puts a new certificate into the Secret `NAMESPACE/NAME`.
 pub fn replacement_command(secret: &str) -> Option<String> {
     let (namespace, name) = secret.split_once('/')?;
+    let [namespace, name] = [namespace, name].map(sampan_util::text::shell_word);
     Some(format!(
         "kubectl -n {namespace} create secret tls {name} --cert=NEW.crt --key=NEW.key --dry-run=client -o yaml | kubectl apply -f -"
     ))

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sampan_client::ObjectKey;
+use sampan_util::text::is_unprintable;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -75,7 +76,7 @@ impl Error {
 
     /// Parts of it come from other servers, and it ends up in terminals.
     pub(crate) fn one_line(&self) -> String {
-        let text = self.to_string().replace(char::is_control, " ");
+        let text = self.to_string().replace(is_unprintable, " ");
         text.chars().take(700).collect()
     }
 }

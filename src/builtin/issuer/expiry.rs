@@ -89,7 +89,7 @@ impl Monitor {
                 );
                 let command = format!(
                     "sudo cp NEW.crt {}   # on that server, and its key if that is new too",
-                    path.display()
+                    sampan_util::text::shell_word(&path.to_string_lossy())
                 );
                 notice::new(source, &what, &certificate, &command, now)
             } else {

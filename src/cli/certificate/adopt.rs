@@ -5,6 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use jiff::Timestamp;
 use sampan_config::Settings;
 use sampan_issuer::adoption::{self, Candidate, Verdict};
+use sampan_util::text::is_unprintable;
 
 use crate::backup::relative;
 use crate::options::local_command;
@@ -37,7 +38,7 @@ fn row(candidate: &Candidate, status: &str) -> [String; 4] {
     [
         candidate.key.to_string(),
         // A certificate may hold any text.
-        names.replace(char::is_control, " "),
+        names.replace(is_unprintable, " "),
         end.map_or_else(|| "-".to_owned(), |end| relative(end, Timestamp::now())),
         status.to_owned(),
     ]

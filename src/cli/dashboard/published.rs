@@ -180,7 +180,7 @@ async fn pair(client: &Client, name: &str, ttl: Duration) -> anyhow::Result<()> 
     for line in qr::lines(&link)? {
         match std::io::stdout().is_terminal() {
             // White on black, whatever the terminal's theme: not every scanner reads an inverted code.
-            true => print::say(format_args!("\x1b[97;40m{line}\x1b[0m")),
+            true => print::say_styled(format_args!("\x1b[97;40m{line}\x1b[0m")),
             false => print::say(line),
         }
     }

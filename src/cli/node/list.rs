@@ -6,6 +6,7 @@ use clap::ArgMatches;
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::json::Json as _;
 use sampan_client::{Client, ListParams};
+use sampan_util::text::is_unprintable;
 use serde_json::{Value, json};
 
 use crate::{connection, format, print, status};
@@ -22,7 +23,7 @@ pub(super) async fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     rows.extend(
         objects
             .iter()
-            .map(|node| columns.map(|key| node.text(key).replace(char::is_control, " "))),
+            .map(|node| columns.map(|key| node.text(key).replace(is_unprintable, " "))),
     );
     format::show(matches, &objects.into(), &print::table(&rows));
     Ok(())

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes_backup::update::copy::{LocalCopy, Upload};
 use serde_json::{Value, json};
@@ -32,7 +33,7 @@ pub(super) fn list(
             sampan_api::table::human_duration(Timestamp::now().duration_since(since).as_secs());
         rows.push(
             [kind, &age, &path.to_string_lossy(), status, &command]
-                .map(|text| text.replace(char::is_control, "?")),
+                .map(|text| text.replace(is_unprintable, "?")),
         );
     };
     for LocalCopy {
@@ -92,7 +93,7 @@ pub(super) fn remove(
         let path = copy
             .directory
             .to_string_lossy()
-            .replace(char::is_control, "?");
+            .replace(is_unprintable, "?");
         if !is_confirmed {
             anyhow::ensure!(confirm::is_interactive(), "nothing was removed; add --yes");
             confirm::ask("This deletes for good:", std::slice::from_ref(&path))?;

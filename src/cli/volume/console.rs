@@ -5,6 +5,7 @@ use std::io::{IsTerminal as _, Write as _};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use sampan_types::backup::Consistency;
+use sampan_util::text::is_unprintable;
 use sampan_volumes_backup::operator::Console;
 use sampan_volumes_backup::repository::control::Progress;
 use sampan_volumes_backup::repository::snapshot::Snapshot;
@@ -72,7 +73,7 @@ impl Console for Terminal {
         } else {
             progress.phase.clone()
         }
-        .replace(char::is_control, " ");
+        .replace(is_unprintable, " ");
         if std::mem::replace(&mut *self.shown.lock(), line.clone()) == line {
             return;
         }
@@ -98,6 +99,7 @@ impl Console for Terminal {
             print::warn(question);
             anyhow::bail!("nothing was changed; without a terminal, add --yes");
         }
+        let question = sampan_util::text::printable(question);
         drop(write!(std::io::stderr(), "{question} [y/N] "));
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;

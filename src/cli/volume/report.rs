@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use sampan_types::backup::{ClusterJob, Consistency, Status};
 use sampan_types::inventory::UnusedVolume;
+use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use sampan_volumes_backup::Volume;
 use sampan_volumes_backup::operator::RestoredVolume;
@@ -51,7 +52,7 @@ fn state(volume: &Volume, frequency: Frequency) -> String {
         ),
         None => text,
     };
-    text.replace(char::is_control, " ")
+    text.replace(is_unprintable, " ")
 }
 
 fn size_of(status: &Status) -> String {
@@ -178,7 +179,7 @@ pub(super) fn unclaimed_table(volumes: &[UnusedVolume]) -> Vec<String> {
     let mut lines = Vec::from_iter(rows.next());
     for (row, volume) in rows.zip(volumes) {
         lines.push(row);
-        lines.push(format!("  path:    {}", volume.path.display()).replace(char::is_control, " "));
+        lines.push(format!("  path:    {}", volume.path.display()).replace(is_unprintable, " "));
         lines.push(format!("  restore: {}", volume.command()));
     }
     lines
@@ -212,7 +213,7 @@ pub(super) fn restored_lines(one: &RestoredVolume) -> Vec<String> {
     }
     lines
         .iter()
-        .map(|line| line.replace(char::is_control, " "))
+        .map(|line| line.replace(is_unprintable, " "))
         .collect()
 }
 

@@ -13,6 +13,9 @@ use crate::pod::{self, ContainerKind};
 use crate::state::PodRuntime;
 use crate::volumes::MountedVolumes;
 
+/// Longer than any valid image reference, with its tag and digest.
+const MAX_REFERENCE_BYTES: usize = 600;
+
 /// The container starts when the future ends.
 pub type UpdateHook = Arc<dyn Fn(ImageUse) -> BoxFuture<'static, ()> + Send + Sync>;
 
@@ -31,6 +34,8 @@ pub struct ContainerImage {
 impl ContainerImage {
     /// What a manifest says of an image.
     pub fn named(name: &str) -> Self {
+        // The API accepts any text, although no runtime would start it.
+        let name = &sampan_util::text::bounded(name, MAX_REFERENCE_BYTES);
         Self {
             name: name.to_owned(),
             id: String::new(),

@@ -43,6 +43,7 @@ use std::time::Duration;
 use sampan_client::{Client, HttpsTransport};
 use sampan_config::Settings;
 use sampan_diagnose::{LocalNode, Source};
+use sampan_util::text::printable;
 use sampan_volumes_backup::operator::{Console, Operator};
 use sampan_volumes_backup::repository::control::Progress;
 
@@ -146,14 +147,6 @@ impl Session {
             self.note(&format!("\n{}\n", source.why(&subject).await));
         }
     }
-}
-
-/// Replaces control characters, so that a name from a file, an image or Docker cannot drive the terminal.
-pub fn printable(text: &str) -> String {
-    text.replace(
-        |character: char| character.is_control() && character != '\n',
-        " ",
-    )
 }
 
 /// Fails with all of these reasons, if there are any.

@@ -78,7 +78,7 @@ impl std::error::Error for Diagnostics {}
 /// Escapes control characters, so that a name from a file cannot drive the terminal.
 fn write_printable(out: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     text.chars().try_for_each(|character| {
-        if character.is_control() {
+        if sampan_util::text::is_unprintable(character) {
             write!(out, "{}", character.escape_default())
         } else {
             out.write_char(character)

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use sampan_api::registry::{GATEWAY_GROUP, KindLocation};
+use sampan_util::text::{bounded, shell_word};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -242,9 +243,12 @@ impl Subject {
 
     /// `pod/web -n default`, for commands.
     pub fn arguments(&self) -> String {
+        // References, such as a Pod's `claimName` or an owner's name, are not validated.
+        let word = |text: &str| shell_word(&bounded(text, MAX_ARGUMENT_BYTES));
+        let object = word(&self.to_string());
         match self.namespace.as_str() {
-            "" => self.to_string(),
-            namespace => format!("{self} -n {namespace}"),
+            "" => object,
+            namespace => format!("{object} -n {}", word(namespace)),
         }
     }
 }
@@ -254,6 +258,9 @@ impl fmt::Display for Subject {
         write!(out, "{}/{}", self.kind.lowercase(), self.name)
     }
 }
+
+/// Longer than any valid `KIND/NAME`.
+const MAX_ARGUMENT_BYTES: usize = 320;
 
 /// Names end up in paths and in commands that the user will paste.
 pub fn check_name(name: &str) -> Result<&str, SubjectError> {

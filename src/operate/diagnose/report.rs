@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
+use sampan_util::text::is_unprintable;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -294,10 +295,7 @@ pub(crate) fn one_line(text: &str) -> String {
             _ if index == MAX_LINE => return line + "…",
             _ if PRIVATE.contains(&character) => {}
             '\n' | '\r' | '\t' => line.push(' '),
-            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-                line.extend(character.escape_unicode());
-            }
-            _ if character.is_control() => line.extend(character.escape_unicode()),
+            _ if is_unprintable(character) => line.extend(character.escape_unicode()),
             _ => line.push(character),
         }
     }

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use sampan_util::text::is_unprintable;
+
 /// Longer lists of names are cut.
 const MAX_NAMES: usize = 8;
 
@@ -57,7 +59,7 @@ impl fmt::Display for Report {
             writeln!(f, "{title}:")?;
             for line in *lines {
                 // Names and paths are other people's text, and may hold a terminal's escape sequences.
-                writeln!(f, "  - {}", line.replace(char::is_control, " "))?;
+                writeln!(f, "  - {}", line.replace(is_unprintable, " "))?;
             }
         }
         Ok(())

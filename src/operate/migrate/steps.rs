@@ -69,15 +69,7 @@ fn switch_over(migration: &Migration) -> Vec<String> {
 fn numbered(title: &str, steps: &[String]) -> String {
     // Nothing is on PATH before the installation.
     let executable = std::env::current_exe().unwrap_or_else(|_| "./sampan".into());
-    let quoted = match executable.to_string_lossy() {
-        path if path
-            .chars()
-            .all(|one| one.is_alphanumeric() || "/._-".contains(one)) =>
-        {
-            path.into_owned()
-        }
-        path => format!("'{}'", path.replace('\'', r"'\''")),
-    };
+    let quoted = sampan_util::text::shell_word(&executable.to_string_lossy());
     let steps = steps
         .iter()
         .map(|step| step.replace("sudo sampan ", &format!("sudo {quoted} ")));

@@ -9,10 +9,11 @@ use sampan_api::{GroupVersionResource, Target};
 use sampan_client::client::target_of;
 use sampan_client::{Client, ListParams};
 use sampan_types::keys;
+use sampan_util::text::bounded;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::message::{Sender, one_line};
+use crate::message::Sender;
 use crate::target::NAMESPACE;
 
 /// The Ingress in `kube-system` that `sampan dashboard enable` creates.
@@ -88,7 +89,7 @@ impl<'a> Cluster<'a> {
     pub(crate) async fn sender(&self) -> Sender {
         let (cluster, dashboard) = tokio::join!(self.name(), self.dashboard());
         Sender {
-            cluster: cluster.map(|name| one_line(&name, MAX_NAME_BYTES)),
+            cluster: cluster.map(|name| bounded(&name, MAX_NAME_BYTES)),
             dashboard,
         }
     }

@@ -7,7 +7,8 @@ use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use http::StatusCode;
 use url::{Position, Url};
 
-use crate::message::one_line;
+use sampan_util::text::bounded;
+
 use crate::target::{bearer_token, decode, login};
 
 const MASK: &str = "***";
@@ -77,7 +78,7 @@ impl SendError {
                 for secret in secrets(url, example) {
                     *text = masked(text, &secret);
                 }
-                *text = one_line(text.trim(), MAX_TEXT_BYTES);
+                *text = bounded(text.trim(), MAX_TEXT_BYTES);
             }
         }
         self

@@ -4,8 +4,7 @@ use k8s_openapi::api::core::v1::Secret;
 use sampan_client::nodes::annotation;
 use sampan_diagnose::problems::Problem;
 use sampan_types::keys;
-
-use crate::message::one_line;
+use sampan_util::text::bounded;
 
 const MAX_LINES: usize = 4;
 const MAX_LINE_BYTES: usize = 220;
@@ -25,7 +24,7 @@ pub(crate) fn of(problem: &Problem) -> Vec<String> {
     let letters = |line: &str| String::from_iter(line.matches(char::is_alphabetic));
     let mut lines = Vec::<String>::new();
     for line in problem.error_output().rev() {
-        let line = one_line(&masked(line), MAX_LINE_BYTES);
+        let line = bounded(&masked(line), MAX_LINE_BYTES);
         let is_repeat = lines.iter().any(|other| letters(other) == letters(&line));
         if lines.len() < MAX_LINES && !is_repeat && !letters(&line).is_empty() {
             lines.push(line);

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use sampan_diagnose::Kind;
 use sampan_diagnose::apps::{App, AppState, Recovery};
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, TARGET_KEY_PREFIX};
+use sampan_util::text::bounded;
 use serde::{Deserialize, Serialize};
 
 use crate::excerpt;
-use crate::message::one_line;
 use crate::target::{Target, is_heartbeat};
 
 /// A problem is announced once it has lasted this long.
@@ -146,22 +146,22 @@ pub(crate) struct Notice {
 impl Summary {
     pub(crate) fn of(problem: &Problem, apps: &[App], first_seen: i64) -> Self {
         let affects = problem.affects.iter().take(MAX_AFFECTS);
-        let affects = affects.map(|one| one_line(&one.arguments(), MAX_NAME_BYTES));
+        let affects = affects.map(|one| bounded(&one.arguments(), MAX_NAME_BYTES));
         let since = problem.since.map_or(first_seen, |since| since.as_second());
         Self {
             key: problem.key.clone(),
             critical: problem.severity == Severity::Critical,
             effect: effect(problem, apps),
-            cause: one_line(&problem.cause, MAX_CAUSE_BYTES),
+            cause: bounded(&problem.cause, MAX_CAUSE_BYTES),
             is_symptom: problem.is_symptom,
             app: match &problem.apps[..] {
-                [app] => Some(one_line(app, MAX_NAME_BYTES)),
+                [app] => Some(bounded(app, MAX_NAME_BYTES)),
                 _ => None,
             },
             affects: affects.collect(),
             affects_more: problem.affects.len().saturating_sub(MAX_AFFECTS),
             since: since.min(first_seen),
-            next: one_line(&next_command(problem), MAX_NEXT_BYTES),
+            next: bounded(&next_command(problem), MAX_NEXT_BYTES),
             log: Vec::new(),
         }
     }
@@ -197,7 +197,7 @@ fn effect(problem: &Problem, apps: &[App]) -> Option<String> {
     // An app may have several workloads.
     let mut seen = BTreeSet::new();
     down.retain(|app| seen.insert((&app.subject.namespace, &app.name)));
-    let name = |name: &str| one_line(name, MAX_NAME_BYTES);
+    let name = |name: &str| bounded(name, MAX_NAME_BYTES);
 
     match (&down[..], &problem.apps[..]) {
         ([], [app]) if !problem.key.starts_with("node/") => {

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use sampan_util::text::one_line;
 
 use crate::ledger::{Notice, Outcome};
 
@@ -120,7 +121,7 @@ fn headline(notice: &Notice) -> String {
         _ => format!("{label}{update}: {cause}"),
     };
     // The stored ledger may have been edited.
-    one_line(&headline, usize::MAX)
+    one_line(&headline)
 }
 
 /// The cause as it reads after its app: `Container main of Deployment web exits` becomes `its container main exits`.
@@ -171,20 +172,13 @@ fn paragraph(notice: &Notice, zone: &TimeZone) -> String {
         let _ = write!(text, " and {} more", problem.affects_more);
     }
     for line in &problem.log {
-        let _ = write!(text, "\nLog: {}", one_line(line, usize::MAX));
+        let _ = write!(text, "\nLog: {}", one_line(line));
     }
     text
 }
 
 pub(crate) fn timestamp(seconds: i64) -> Timestamp {
     Timestamp::from_second(seconds).unwrap_or_default()
-}
-
-/// Users' text must not fake a line of the message, or reverse one.
-pub(crate) fn one_line(text: &str, max_bytes: usize) -> String {
-    let is_unsafe =
-        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    shortened(text.replace(is_unsafe, " "), max_bytes)
 }
 
 fn shortened(mut text: String, max_bytes: usize) -> String {

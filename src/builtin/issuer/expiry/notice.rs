@@ -7,6 +7,7 @@ use sampan_client::{Client, DeleteOptions, Error, crd, optional, unless_gone};
 use sampan_pki::CertificateInfo;
 use sampan_pki::expiry::MAX_LEAF_NOTICE;
 use sampan_types::certificate::{ExpiringCertificate, Notice};
+use sampan_util::text::is_unprintable;
 use serde_json::json;
 
 use crate::{DAY, seconds};
@@ -24,7 +25,7 @@ pub(super) fn new(
 ) -> Option<Notice> {
     (certificate.warn_at() <= now).then(|| Notice {
         source: source.to_owned(),
-        message: format!("{what} {}", certificate.describe_end(now)).replace(char::is_control, " "),
+        message: format!("{what} {}", certificate.describe_end(now)).replace(is_unprintable, " "),
         command: command.to_owned(),
         expired: certificate.has_expired(now),
         last_seen: seconds(now),

@@ -138,14 +138,13 @@ impl Operator {
         });
         anyhow::ensure!(
             !targets.is_empty(),
-            "nothing was changed: {} has no snapshot to restore{}; see `sampan app snapshots {} -n {}`",
+            "nothing was changed: {} has no snapshot to restore{}; see `sampan app snapshots {}`",
             app.app,
             request
                 .at
                 .map(|at| format!(" from before {at:.0}"))
                 .unwrap_or_default(),
-            app.app.name,
-            app.app.namespace
+            app.app.arguments()
         );
         self.check_is_one_run(app, &targets, &copies, &selection)
             .await
@@ -222,8 +221,9 @@ impl Operator {
                 let update = self.last_update(volume).await;
                 if let Some(time) = update.filter(|time| chosen < Some(*time) && *time <= at) {
                     self.console.note(&format!(
-                        "{} has a newer snapshot, from before the update of {time:.0}. To return to that one, run `sampan app undo`.",
-                        app.claims[&volume.claim.name]
+                        "{} has a newer snapshot, from before the update of {time:.0}. To return to that one, and to the images of that time, run `sampan app undo {}`.",
+                        app.claims[&volume.claim.name],
+                        app.app.arguments()
                     ));
                 }
             }
@@ -278,7 +278,7 @@ impl Operator {
                     .snapshot()
                     .is_some_and(|snapshot| snapshot.time < *time)
             }) {
-                doubts.push(format!("{} has a newer snapshot, from before the update of {time:.0}; `sampan app undo {} -n {}` uses that.", app.claims[&volume.claim.name], app.app.name, app.app.namespace));
+                doubts.push(format!("{} has a newer snapshot, from before the update of {time:.0}; `sampan app undo {}` uses that.", app.claims[&volume.claim.name], app.app.arguments()));
             }
         }
         let run = runs::newest(snapshots)

@@ -1,6 +1,7 @@
 //! Asks the owner where the copies of a claim have diverged.
 
 use sampan_client::ObjectKey;
+use sampan_util::text::is_unprintable;
 
 use super::Operator;
 use crate::claim_name;
@@ -64,6 +65,6 @@ impl Operator {
             DataCopy::Unclaimed(found) => found.command(),
             DataCopy::InUse(..) | DataCopy::Replica(..) => return None,
         };
-        Some(format!("{what}; `{command}` uses that").replace(char::is_control, " "))
+        Some(format!("{what}; `{command}` uses that").replace(is_unprintable, " "))
     }
 }

@@ -10,6 +10,7 @@ use sampan_client::ObjectKey;
 use sampan_types::backup::{NAME, Status, TrialResult};
 use sampan_types::keys;
 use sampan_util::disk;
+use sampan_util::text::is_unprintable;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -117,7 +118,7 @@ impl<'a> VolumeTrial<'a> {
     pub fn run(&self, claim: &SavedClaim) -> TrialResult {
         self.restore(claim)
             .unwrap_or_else(|error| TrialResult::Failed {
-                error: format!("{error:#}").replace(char::is_control, " "),
+                error: format!("{error:#}").replace(is_unprintable, " "),
             })
     }
 

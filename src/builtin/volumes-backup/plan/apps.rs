@@ -71,7 +71,7 @@ impl AppContents {
             return Err(LookupError::Ambiguous(
                 Vec::from_iter(
                     all.iter()
-                        .map(|found| format!("`{} -n {}`", found.app.name, found.app.namespace)),
+                        .map(|found| format!("`{}`", found.app.arguments())),
                 )
                 .join(", "),
             ));

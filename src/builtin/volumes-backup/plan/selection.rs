@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use sampan_client::ObjectKey;
+use sampan_util::text::shell_word;
 
 use super::PlanError;
 use crate::claim_name;
@@ -41,7 +42,7 @@ impl Selection {
             .extent
             .path
             .as_ref()
-            .map(|path| format!(" --path='{}'", path.replace('\'', r"'\''")));
+            .map(|path| format!(" --path={}", shell_word(path)));
         let partial = self.extent.allows_damage.then(|| " --partial".to_owned());
         [at, id, trashed, path, partial]
             .into_iter()

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use sampan_api::json::Json as _;
 use sampan_types::app::workload_of;
 use sampan_types::keys;
+use sampan_util::text::{bounded, shell_word};
 use serde_json::Value;
 
 use super::ContainerImage;
 
 pub(crate) const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+const MAX_NAME_BYTES: usize = 253;
 
 /// Images by `KIND/NAME/CONTAINER`, within one namespace.
 pub type Images = BTreeMap<String, ContainerImage>;
@@ -112,9 +114,10 @@ pub(crate) fn has_ended(object: &Value) -> bool {
 /// What to do first about the tool that would apply the update again.
 pub(crate) fn advice(object: &Value) -> Option<String> {
     let label = |key: &str| object["metadata"]["labels"][key].as_str();
+    let word = |text: &str| shell_word(&bounded(text.trim_start_matches('-'), MAX_NAME_BYTES));
     for (group, kind) in [("helm", "helmrelease"), ("kustomize", "kustomization")] {
         let flux = |field| label(&format!("{group}.toolkit.fluxcd.io/{field}"));
-        if let Some((name, namespace)) = flux("name").zip(flux("namespace")) {
+        if let Some((name, namespace)) = flux("name").map(word).zip(flux("namespace").map(word)) {
             return Some(format!(
                 "Flux would repeat the update: first run `flux suspend {kind} {name} -n {namespace}`, and revert the change in Git before you resume"
             ));
@@ -123,12 +126,12 @@ pub(crate) fn advice(object: &Value) -> Option<String> {
 
     let tracked = object.annotation("argocd.argoproj.io/tracking-id");
     let tracked = tracked.and_then(|id| id.split(':').next());
-    if let Some(app) = tracked.or(label("argocd.argoproj.io/instance")) {
+    if let Some(app) = tracked.or(label("argocd.argoproj.io/instance")).map(word) {
         return Some(format!(
             "Argo CD would repeat the update: first run `argocd app set {app} --sync-policy none`, and revert the change in Git before you sync"
         ));
     }
-    let release = object.annotation("meta.helm.sh/release-name")?;
+    let release = word(object.annotation("meta.helm.sh/release-name")?);
     Some(format!(
         "Helm's release keeps the update: first run `helm rollback {release} -n {}`, or revert its HelmChart",
         object.namespace()
@@ -153,4 +156,24 @@ pub(crate) fn writes_to_claim(object: &Value, claim: &str) -> bool {
     containers
         .flat_map(|container| container.list("volumeMounts"))
         .any(|mount| names.contains(&mount.text("name")) && mount["readOnly"] != true)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn advice_quotes_the_names_of_other_tools() {
+        for key in [
+            "argocd.argoproj.io/tracking-id",
+            "meta.helm.sh/release-name",
+        ] {
+            let object = json!({"metadata": {"annotations": {key: "--a $(reboot)\n"}}});
+            let advice = advice(&object).unwrap();
+            assert!(advice.contains(" 'a $(reboot) ' "), "{advice}");
+        }
+    }
 }

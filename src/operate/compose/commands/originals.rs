@@ -142,7 +142,7 @@ fn conflicts(plan: &Plan, directories: &[MountedDirectory], unused: &[&str]) -> 
         let shown = path.display();
         match moved_to {
             Some(claim) if is_own && unused.contains(&claim.as_str()) && (is_mounted || has_new_directory) => refusals.push(format!(
-                "the current data of {shown} is in volume {claim}, and that directory or a copy of it is out of date; mount it by that path, which need not exist, or give the data up with `kubectl delete pvc {claim} -n {namespace}`"
+                "the current data of {shown} is in volume {claim}, and that directory or a copy of it is out of date; mount it by that path, which need not exist, or give the data up with `kubectl delete pvc {} -n {namespace}`", sampan_util::text::shell_word(claim)
             )),
             Some(claim) if !is_own && is_mounted => refusals.push(format!(
                 "{shown} is out of date: project {namespace} has moved its data into volume {claim}. Projects can share only a directory that was kept with --leave-out"

@@ -6,6 +6,7 @@ use rustls::pki_types::pem::PemObject as _;
 use sampan_ingress::issuing::{
     CHECK_COMMAND, HOME_CA_NAME, HostStatus, NAME, NAMESPACE, STATUS, State,
 };
+use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use crate::facts::Query;
@@ -69,7 +70,8 @@ fn substitute(reader: &Reader<'_>, status: &HostStatus) -> Option<Finding> {
         "Your TLS Secret {name} for {host} is in namespace {other}, but it must be in {namespace}, so a substitute from the {issuer} is served"
     );
     let next = format!(
-        "kubectl get secret {name} -n {other} -o yaml   # and replace the one in {namespace} with it"
+        "kubectl get secret {} -n {other} -o yaml   # and replace the one in {namespace} with it",
+        shell_word(name)
     );
     Some(
         Finding::new(Layer::Config, cause, next)

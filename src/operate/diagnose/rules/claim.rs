@@ -1,6 +1,7 @@
 //! PersistentVolumeClaims, and the Pods that wait for them.
 
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
+use sampan_util::text::shell_word;
 use serde_json::{Value, json};
 
 use super::{cluster, copies, finalizers, node, pod, replication, scheduling, volume};
@@ -428,7 +429,7 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
             [node] if node.at("spec.unschedulable") == true => {
                 format!("kubectl uncordon {}", node.name())
             }
-            _ => format!("kubectl describe pv {volume}"),
+            _ => format!("kubectl describe pv {}", shell_word(volume)),
         };
         return Ok(Some(
             Finding::new(Layer::Storage, cause, next)

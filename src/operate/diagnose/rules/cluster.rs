@@ -3,6 +3,7 @@
 use sampan_pki::expiry::BEFORE_COMMAND;
 use sampan_reasons::api_server::{CHECK_FAILED, Refusal, StoreFault, health_checks};
 use sampan_reasons::components::CHECK_PREFIX;
+use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use super::node;
@@ -353,7 +354,11 @@ fn dead_webhook(reader: &Reader<'_>, configuration: &Value) -> Outcome {
             "The admission webhook {} is down, so every request that it matches fails: its Service {namespace}/{name} is missing or has no ready Pod",
             webhook.text("name")
         );
-        let next = format!("sampan why service/{name} -n {namespace}");
+        let next = format!(
+            "sampan why service/{} -n {}",
+            shell_word(name),
+            shell_word(namespace)
+        );
         let evidence = format!("Service {namespace}/{name} has no ready endpoint");
         let mut finding = Finding::new(Layer::Api, cause, next).keyed("webhook");
         // A chart installs the webhook together with its Service, before the image is pulled.

@@ -2,6 +2,7 @@
 
 use sampan_reasons::checks::UPSTREAM_DNS;
 use sampan_types::keys;
+use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use super::{dns, mounts, node, policy, rbac, service, suspects};
@@ -537,9 +538,4 @@ impl<'r, 'a> LogLine<'r, 'a> {
         let policies = policy::egress_policies(self.reader, self.pod)?;
         Some(format!("NetworkPolicy {policies} restricts its egress"))
     }
-}
-
-/// Quotes a word for a shell.
-fn shell_word(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -4,6 +4,7 @@ use sampan_reasons::kubelet::{
     CERTIFICATE_PENDING, Eviction, HOST_PATH_TYPE, KEY_MISSING, MOUNT_FAILED, OBJECT_MISSING,
     PATH_MISSING, Probe, RUNTIME_LACKS, TOKEN_FAILED, TRUST_BUNDLE_MISSING,
 };
+use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use super::{
@@ -389,8 +390,8 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
     };
     // The command only lists it: an empty directory would hide a disk that is merely not mounted.
     let next = format!(
-        "sudo ls -ld '{}'   # on node {}: restore this directory, or mount its disk",
-        path.replace('\'', r"'\''"),
+        "sudo ls -ld {}   # on node {}: restore this directory, or mount its disk",
+        shell_word(path),
         pod.text("spec.nodeName")
     );
     let finding = Finding::new(layer, cause, next).event(Some(event));

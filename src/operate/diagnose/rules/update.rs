@@ -3,10 +3,11 @@
 use sampan_types::app::{App, AppKind};
 use sampan_types::backup::{PROTECTED, UNPROTECTED};
 use sampan_types::keys;
+use sampan_util::text::is_unprintable;
 use serde_json::Value;
 
 use crate::json::{Json, event_time};
-use crate::kind::{Kind, Subject, check_name};
+use crate::kind::{Kind, Subject};
 use crate::problems::Problem;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
@@ -19,7 +20,7 @@ pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {
             && event.text("involvedObject.name") == claim.name()
     });
     Ok(own.max_by_key(|event| event_time(event)).map(|event| {
-        let message = event.text("message").replace(char::is_control, " ");
+        let message = event.text("message").replace(is_unprintable, " ");
         let cause = format!("In namespace {}, {message}", claim.namespace());
         let finding = Finding::new(
             Layer::Storage,
@@ -44,7 +45,7 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
         return;
     };
 
-    let message = event.text("message").replace(char::is_control, " ");
+    let message = event.text("message").replace(is_unprintable, " ");
     for text in [&mut problem.cause, &mut problem.detail] {
         *text = format!("{}. It was just {message}.", text.trim_end_matches('.'));
     }
@@ -55,9 +56,8 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
         problem.next = "sampan compose undo   # in the project's directory".to_owned();
     } else if let own = App::of(object)
         && own.kind == AppKind::Instance
-        && check_name(&own.name).is_ok()
     {
-        problem.next = format!("sampan app undo {} -n {}", own.name, own.namespace);
+        problem.next = format!("sampan app undo {}", own.arguments());
     } else if ![Kind::Pod, Kind::Job].contains(&app.kind) {
         problem.next = format!("sampan undo {}", app.arguments());
     }

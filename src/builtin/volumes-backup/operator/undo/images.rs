@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::client::target_of;
 use sampan_client::{ListParams, ObjectKey};
 use sampan_kubelet::images::inspect::{PULL_PATH, PullPolicy, PullRequest, PullResponse};
+use sampan_util::text::is_unprintable;
 
 use crate::operator::{Operator, UndoRequest};
 use crate::task::random_id;
@@ -77,7 +78,7 @@ impl Operator {
                 PullResponse::Pulling { .. } => self.phase("pulling the earlier image"),
                 PullResponse::Absent => anyhow::bail!("it was removed; import it again"),
                 PullResponse::Failed { message, .. } => {
-                    anyhow::bail!("{}", message.replace(char::is_control, " "))
+                    anyhow::bail!("{}", message.replace(is_unprintable, " "))
                 }
             }
         }

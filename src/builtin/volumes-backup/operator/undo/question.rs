@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_types::app::workload_of;
+use sampan_util::text::is_unprintable;
 use serde_json::Value;
 
 use super::UndoRequest;
@@ -43,7 +44,7 @@ pub(super) fn choices(
             update.time,
             update.versions()
         );
-        lines.insert((update.time, line.replace(char::is_control, " ")));
+        lines.insert((update.time, line.replace(is_unprintable, " ")));
     }
     lines.into_iter().rev().map(|(_, line)| line).collect()
 }
@@ -152,7 +153,7 @@ pub(super) fn render(
         lines.extend(choices(claims, &request.subject, Some(plan)));
     }
     lines.push("Continue?".to_owned());
-    Vec::from_iter(lines.iter().map(|line| line.replace(char::is_control, " "))).join("\n")
+    Vec::from_iter(lines.iter().map(|line| line.replace(is_unprintable, " "))).join("\n")
 }
 
 /// What the undo leaves as it is, and whom else it may hit.

@@ -9,6 +9,7 @@ use sampan_api::registry::KindLocation;
 use sampan_client::{DeleteOptions, ListParams, Patch, Propagation};
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::backup::PROTECTED;
+use sampan_util::text::one_line;
 use serde_json::{Value, json};
 
 use crate::operator::{Operator, UndoRequest};
@@ -59,10 +60,9 @@ pub(super) fn prepare(
                     || !plan.images.is_empty()
                     || app.kind != AppKind::Instance
                     || !matches!(subject, UndoSubject::Claim(_)),
-                "nothing was changed: that snapshot is from before an update of {}, which would keep its new image; use `sampan app undo {} -n {}`",
+                "nothing was changed: that snapshot is from before an update of {}, which would keep its new image; use `sampan app undo {}`",
                 workload_of(object),
-                app.name.escape_debug(),
-                app.namespace
+                app.arguments()
             );
         }
     }
@@ -76,8 +76,9 @@ pub(super) fn prepare(
             let kind = owner.text("kind");
             anyhow::ensure!(
                 KINDS.contains(&kind),
-                "{kind} {} would repeat the update; first revert the image there",
-                owner.text("name")
+                "{} {} would repeat the update; first revert the image there",
+                one_line(kind),
+                one_line(owner.text("name"))
             );
         }
         anyhow::ensure!(

@@ -3,12 +3,13 @@
 
 mod behind;
 mod jobs;
+mod queues;
 mod tasks;
 #[cfg(test)]
 mod tests;
 mod timeouts;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -34,6 +35,7 @@ use super::{Volume, annotate, task};
 use crate::repository::cluster::{ClusterBackup, Recovery};
 use crate::repository::config::Config;
 use crate::repository::{NAMESPACE, lineage, setup};
+use queues::Queues;
 use tasks::{Observed, Planner};
 
 /// The newest format of [`RECOVERY_FILE`].
@@ -137,6 +139,7 @@ impl Reconcile for Controller {
             leading_for: self.started.elapsed(),
             since_jump: STEPS.since_jump(),
         };
+        let mut queues = Queues::of(&seen.nodes);
         let left = Vec::from_iter(seen.nodes.iter().flat_map(|node| behind::left_on(node)));
         let repositories = config
             .offsite()
@@ -155,7 +158,7 @@ impl Reconcile for Controller {
             let (frequency, problem) = Frequency::of(&claim);
             let status = volume.status();
             let is_wanted = frequency != Frequency::Never;
-            let running = seen.backup_age(volume);
+            let running = seen.backup_age(&queues, volume);
             uploads = uploads.max(match running {
                 Some(_) => Uploads::Running,
                 None if is_wanted && status.failures > 0 => Uploads::Interrupted,
@@ -180,7 +183,7 @@ impl Reconcile for Controller {
         }
         self.warnings.finish(api);
         let mut plans = self.planner.results(&seen);
-        plans.extend(self.planner.recoveries(&seen));
+        plans.extend(self.planner.recoveries(&seen, &mut queues));
         let followed = self.execute(api, plans).await;
         branched?;
 
@@ -192,10 +195,10 @@ impl Reconcile for Controller {
             .update(&config, &Vec::from_iter(seen.backed_up().cloned()));
         let compared = self.compare(api, &seen).await;
 
-        let (due, next) = self.planner.due_volumes(&seen);
+        let (due, next) = self.planner.due_volumes(&seen, &mut queues);
         api.again_after(next);
         if !due.is_empty() {
-            let pods = api.client.list::<Pod>(None, &ListParams::default()).await?;
+            let pods = pods_beside(&api.client, &due).await?;
             let plans = self
                 .planner
                 .backups(&seen, &due, &pods, policy.max_pause_millis);
@@ -277,6 +280,17 @@ impl Controller {
         // If it came back after a power cut, the volumes would be recovered again.
         Ok(disk::sync_parent(&path)?)
     }
+}
+
+/// The Pods in the namespaces of these volumes' claims.
+async fn pods_beside(client: &Client, volumes: &[&Volume]) -> Result<Vec<Pod>, Error> {
+    let namespaces = BTreeSet::from_iter(volumes.iter().map(|volume| volume.claim.namespace()));
+    let mut pods = Vec::new();
+    for namespace in namespaces {
+        let all = ListParams::default();
+        pods.extend(client.list::<Pod>(namespace, &all).await?);
+    }
+    Ok(pods)
 }
 
 /// The reasons and messages of the Warnings on a volume's claim. `running` is the age of its open backup.

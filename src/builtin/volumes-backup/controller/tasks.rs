@@ -17,6 +17,7 @@ use sampan_types::keys::{self, RECOVER};
 use sampan_util::Backoff;
 use serde_json::{Value, json};
 
+use super::queues::Queues;
 use super::timeouts::{age_of, end_of, ending, max_age, not_ready};
 use crate::plan::restore;
 use crate::schedule::{Calendar, Frequency};
@@ -51,6 +52,10 @@ impl Observed {
         self.nodes.iter().find(|node| nodes::name(node) == name)
     }
 
+    fn is_up(&self, node: &str) -> bool {
+        self.node(node).is_some_and(|node| is_ready(node))
+    }
+
     pub(super) fn claimed(&self) -> impl Iterator<Item = &Volume> {
         self.volumes
             .iter()
@@ -63,16 +68,22 @@ impl Observed {
     }
 
     /// How long the volume's open backup has taken so far.
-    pub(super) fn backup_age(&self, volume: &Volume) -> Option<SignedDuration> {
-        let is_its_backup = |task: &Task| matches!(&task.action, Action::Backup { volumes, .. } if volumes.contains(&volume.name));
-        let (_, task) = task::tasks(self.node(&volume.node)?)
-            .into_iter()
-            .find(|(_, task)| is_its_backup(task))?;
+    pub(super) fn backup_age(&self, queues: &Queues, volume: &Volume) -> Option<SignedDuration> {
+        let task = queues.backup_of(volume)?;
         Some(age_of(
             task.created,
             self.now,
-            max_age(&task, self.leading_for, self.since_jump),
+            max_age(task, self.leading_for, self.since_jump),
         ))
+    }
+
+    /// Puts first the volumes whose last attempt is the oldest, so that none which fails or is often due starves the others.
+    fn sort_by_last_attempt(&self, volumes: &mut [&Volume]) {
+        // A date in the future is that of a wrong clock.
+        volumes.sort_by_cached_key(|volume| {
+            let last_attempt = volume.status().last_attempt;
+            last_attempt.filter(|time| *time <= self.now)
+        });
     }
 
     /// Has a node compare its volumes with their snapshots. One without a snapshot is about to get one, and a recovery compares by itself.
@@ -119,18 +130,10 @@ impl Planner {
         }
     }
 
-    fn is_busy(&self, seen: &Observed, volume: &Volume) -> bool {
-        let has_task = seen.node(&volume.node).is_some_and(|node| {
-            // A finished task whose command was killed stays for a while.
-            let is_open = |id: &str, task: &Task| {
-                task.is_background
-                    || task::report(node, id).is_none_or(|report| report.outcome.is_none())
-            };
-            task::tasks(node)
-                .iter()
-                .any(|(id, task)| task.action.volumes().contains(&volume.name) && is_open(id, task))
-        });
-        has_task || volume.hold().is_some() || self.resting.contains_key(&volume.name)
+    fn is_busy(&self, queues: &Queues, volume: &Volume) -> bool {
+        queues.has_task(volume)
+            || volume.hold().is_some()
+            || self.resting.contains_key(&volume.name)
     }
 
     fn rest(&mut self, seen: &Observed, volume: &Volume, time: Duration) {
@@ -226,18 +229,26 @@ impl Planner {
     }
 
     /// Restores the volumes that wait for their data. A task stays on its Node until the machine is back.
-    pub(super) fn recoveries(&mut self, seen: &Observed) -> Vec<Plan> {
-        let claimed = Vec::from_iter(seen.claimed().cloned());
-        let mut plans = Vec::new();
-        for volume in claimed.iter().filter(|volume| volume.awaits_recovery()) {
-            plans.push(wait(RECHECK));
-            let nested = restore::nested_in(volume, &claimed);
+    pub(super) fn recoveries(&mut self, seen: &Observed, queues: &mut Queues) -> Vec<Plan> {
+        let mut waiting = Vec::from_iter(seen.claimed().filter(|volume| volume.awaits_recovery()));
+        if waiting.is_empty() {
+            return Vec::new();
+        }
+        seen.sort_by_last_attempt(&mut waiting);
+
+        let statics = Vec::from_iter(seen.claimed().filter(|volume| volume.is_static).cloned());
+        let mut plans = vec![wait(RECHECK)];
+        for volume in waiting {
+            if volume.status().failures == 0 {
+                queues.prefer_recoveries(&volume.node);
+            }
+            if !queues.takes_recovery(&volume.node) || self.is_busy(queues, volume) {
+                continue;
+            }
+            let nested = restore::nested_in(volume, &statics);
             let goes_first =
                 |inner: &&Volume| inner.awaits_recovery() && inner.status().failures == 0;
-            if nested.iter().any(goes_first)
-                || self.is_busy(seen, volume)
-                || seen.node(&volume.node).is_none()
-            {
+            if nested.iter().any(goes_first) {
                 continue;
             }
             let step = match recovery_time(volume) {
@@ -248,6 +259,7 @@ impl Planner {
                         may_be_empty: seen.frequencies[&volume.name] == Frequency::Never,
                         nested: Vec::from_iter(nested.iter().map(|inner| inner.path.clone())),
                     };
+                    queues.add_recovery(&volume.node);
                     seen.post(&volume.node, action)
                 }
                 Err(error) => {
@@ -271,8 +283,12 @@ impl Planner {
         )
     }
 
-    /// The volumes whose backup can start now, and when to look again.
-    pub(super) fn due_volumes<'a>(&mut self, seen: &'a Observed) -> (Vec<&'a Volume>, Duration) {
+    /// The volumes whose backup can start now, and when to check again. The end of a task brings up those that got no slot.
+    pub(super) fn due_volumes<'a>(
+        &mut self,
+        seen: &'a Observed,
+        queues: &mut Queues,
+    ) -> (Vec<&'a Volume>, Duration) {
         let mut due = Vec::new();
         let mut next = MAX_SLEEP;
         for volume in seen.backed_up().filter(|volume| !volume.awaits_recovery()) {
@@ -288,10 +304,14 @@ impl Planner {
                 next = next.min(sleep_until(time, seen.now));
             } else if node.is_some_and(|node| outage::is_cut_off(node, &seen.nodes, seen.now)) {
                 next = next.min(RECHECK);
-            } else if !self.is_busy(seen, volume) {
+            } else if !self.is_busy(queues, volume) {
                 due.push(volume);
             }
         }
+
+        seen.sort_by_last_attempt(&mut due);
+        // The volumes of a node that is down get a failure, and no task.
+        due.retain(|volume| !seen.is_up(&volume.node) || queues.try_add_backup(&volume.node));
         (due, next)
     }
 
@@ -308,7 +328,7 @@ impl Planner {
                 .filter(|volume| !volume.awaits_recovery())
                 .cloned(),
         );
-        let mut planned = Vec::new();
+        let mut planned = HashSet::new();
         let mut plans = Vec::new();
         for volume in due {
             if planned.contains(&volume.name) {
@@ -322,7 +342,7 @@ impl Planner {
                 });
             }
             planned.extend(names(&group));
-            if seen.node(&volume.node).is_some_and(|node| is_ready(node)) {
+            if seen.is_up(&volume.node) {
                 let action = Action::Backup {
                     volumes: names(&group),
                     max_pause_millis,

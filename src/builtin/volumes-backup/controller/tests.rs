@@ -11,7 +11,8 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::*;
-use crate::task::{Captured, Outcome, Report};
+use crate::task::{Action, Captured, Outcome, Report};
+use queues::MAX_OPEN_TASKS;
 
 const LAG: Duration = Duration::from_secs(100);
 
@@ -50,11 +51,30 @@ async fn set_ready(server: &FakeServer, status: &str) {
         .unwrap();
 }
 
-/// A node with one volume whose backup is due. The wall clock stands still.
+const DUE: &str = r#"{"lastAttempt":"2020-01-01T00:00:00Z"}"#;
+
+async fn create_volume(client: &Client, name: &str, mut annotations: Value) {
+    let metadata = json!({"namespace": "home", "name": name});
+    let claim: PersistentVolumeClaim = create(client, json!({"metadata": metadata})).await;
+    annotations[keys::VOLUME_NODE] = "pi".into();
+    annotations["sampan.io/backup"] = "true".into();
+    let reference = json!({"namespace": "home", "name": name, "uid": claim.metadata.uid});
+    let spec = json!({"local": {"path": format!("/{name}")}, "claimRef": reference});
+    let metadata = json!({"name": name, "annotations": annotations});
+    create::<PersistentVolume>(client, json!({"metadata": metadata, "spec": spec})).await;
+}
+
+/// A node with one volume whose backup is due.
 async fn start(slow: &str, ready: &str) -> FakeServer {
     let server = FakeServer::new();
-    let client = server.client();
     server.delay_events(slow, LAG);
+    create_volume(&server.client(), "pv", json!({keys::BACKUP_STATUS: DUE})).await;
+    start_on(server, ready).await
+}
+
+/// Adds the node and the policy, and starts the controller. The wall clock stands still.
+async fn start_on(server: FakeServer, ready: &str) -> FakeServer {
+    let client = server.client();
     let data = json!({"policy": json!(Policy::default()).to_string(), SET_UP: Timestamp::now()});
     create::<ConfigMap>(
         &client,
@@ -63,18 +83,6 @@ async fn start(slow: &str, ready: &str) -> FakeServer {
     .await;
     create::<Node>(&client, json!({"metadata": {"name": "pi"}})).await;
     set_ready(&server, ready).await;
-    let claim: PersistentVolumeClaim = create(
-        &client,
-        json!({"metadata": {"namespace": "home", "name": "db"}}),
-    )
-    .await;
-    let annotations = json!({keys::VOLUME_NODE: "pi", "sampan.io/backup": "true", keys::BACKUP_STATUS: r#"{"lastAttempt":"2020-01-01T00:00:00Z"}"#});
-    let spec = json!({"local": {"path": "/db"}, "claimRef": {"namespace": "home", "name": "db", "uid": claim.metadata.uid}});
-    create::<PersistentVolume>(
-        &client,
-        json!({"metadata": {"name": "pv", "annotations": annotations}, "spec": spec}),
-    )
-    .await;
 
     let mut api = Reconciler::patient(client, Shutdown::new());
     api.clock = sampan_util::Clock::manual(std::time::SystemTime::now());
@@ -83,12 +91,15 @@ async fn start(slow: &str, ready: &str) -> FakeServer {
         ..Settings::default()
     };
     let wake = api.waker();
-    tokio::spawn(async move {
-        loop {
-            sleep(LAG / 10).await;
-            wake();
-        }
-    });
+    // With many volumes, each reconcile takes long. Those tests also show that the controller wakes by itself.
+    if server.all::<PersistentVolume>().len() == 1 {
+        tokio::spawn(async move {
+            loop {
+                sleep(LAG / 10).await;
+                wake();
+            }
+        });
+    }
     tokio::spawn(run(
         api,
         Arc::new(Unused(settings)),
@@ -185,4 +196,84 @@ async fn only_a_backup_that_lacked_its_node_is_retried_when_that_is_ready() {
         (volume(&server).status().failures, tasks(&server).len()),
         (2, 0)
     );
+}
+
+/// Ends all of the node's tasks with success, and returns their actions.
+async fn finish_all(server: &FakeServer) -> Vec<Action> {
+    let mut reports = json!({});
+    let mut actions = Vec::new();
+    for (id, task) in task::tasks(&server.all::<Node>()[0]) {
+        let mut captured = Captured::default();
+        captured.snapshot.volume = task.action.volumes()[0].clone();
+        let report = json!({"outcome": {"captured": [captured]}});
+        reports[format!("{}{id}", keys::VOLUME_REPORT_PREFIX)] = report.to_string().into();
+        actions.push(task.action);
+    }
+    task::patch(&server.client(), "pi", reports).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    actions
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_holds_a_few_of_300_due_backups_and_gets_the_oldest_first() {
+    let server = FakeServer::new();
+    let name = |index: i64| format!("pv-{index:03}");
+    for index in 0..300 {
+        let status = json!({"lastAttempt": Timestamp::from_second(1000 - index).unwrap()});
+        let annotations = json!({keys::BACKUP_STATUS: status.to_string()});
+        create_volume(&server.client(), &name(index), annotations).await;
+    }
+    let server = start_on(server, "True").await;
+
+    for expected in [[297, 298, 299], [294, 295, 296], [291, 292, 293]] {
+        let actions = finish_all(&server).await;
+        let volumes = actions.iter().flat_map(|action| action.volumes().to_vec());
+        assert_eq!(Vec::from_iter(volumes), expected.map(name));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_volumes_get_their_turn_and_recoveries_pass_the_waiting_backups() {
+    let server = FakeServer::new();
+    let client = server.client();
+    for index in 0..12 {
+        let annotations = json!({keys::BACKUP_STATUS: DUE});
+        create_volume(&client, &format!("due-{index}"), annotations).await;
+    }
+    let server = start_on(server, "True").await;
+    for index in 0..9 {
+        let annotations = json!({keys::RECOVER: LATEST});
+        create_volume(&client, &format!("lost-{index}"), annotations).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+
+    let mut rounds = Vec::new();
+    let mut volumes = BTreeSet::new();
+    while !tasks(&server).is_empty() {
+        let actions = finish_all(&server).await;
+        let is_recovery = |action: &&Action| matches!(action, Action::Recover { .. });
+        let recoveries = actions.iter().filter(is_recovery).count();
+        rounds.push((recoveries, actions.len() - recoveries));
+        volumes.extend(actions.iter().flat_map(|action| action.volumes().to_vec()));
+    }
+    let few = MAX_OPEN_TASKS;
+    let expected = [(few, few), (few, 0), (few, 0), (0, few), (0, few), (0, few)];
+    assert_eq!(rounds, expected);
+    assert_eq!(volumes.len(), 21);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recoveries_that_keep_failing_do_not_stop_the_backups() {
+    let server = FakeServer::new();
+    let client = server.client();
+    for index in 0..9 {
+        let annotations = json!({keys::RECOVER: LATEST, keys::BACKUP_STATUS: r#"{"failures":1}"#});
+        create_volume(&client, &format!("lost-{index}"), annotations).await;
+    }
+    create_volume(&client, "due", json!({keys::BACKUP_STATUS: DUE})).await;
+    let server = start_on(server, "True").await;
+
+    let actions = finish_all(&server).await;
+    assert_eq!(actions.len(), MAX_OPEN_TASKS + 1);
+    assert!(actions.iter().any(|action| action.volumes() == ["due"]));
 }

@@ -6,6 +6,7 @@
 pub mod cluster;
 pub mod config;
 pub mod control;
+mod disk_watch;
 pub mod lineage;
 pub mod listing;
 pub(crate) mod lock;

@@ -20,6 +20,7 @@ use sampan_util::file_system::share_disk;
 use serde_json::Value;
 
 use super::control::{Control, NoSpace, Reserve};
+use super::disk_watch::DiskWatch;
 use super::listing::ListingGap;
 use super::lock::{self, ClusterNodes, LockHolder, LockWatcher};
 use super::slow_link::{self, PackFailures};
@@ -433,6 +434,8 @@ impl Restic {
         transcript: &mut Transcript,
     ) -> Result<(), Error> {
         let (mut activity, mut active_at, mut polled_at) = ((0, 0), Instant::now(), Instant::now());
+        let watch_disk = |path| DiskWatch::new(path, &self.reserve, Pid::from_child(child));
+        let mut disk = call.writes_to.map(watch_disk);
         loop {
             match lines.recv_timeout(POLL_INTERVAL) {
                 Ok(Line::OutputEnded) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -455,10 +458,10 @@ impl Restic {
             {
                 return Err(Error::PacksTooLarge);
             }
-            if let Some(path) = call.writes_to {
-                self.reserve.check(path, 0)?;
-            }
             let (read, written) = transferred(child);
+            if let Some(disk) = &mut disk {
+                disk.check(written)?;
+            }
             if call.arguments.first() == Some(&"restore") {
                 self.control.advance(written);
             }

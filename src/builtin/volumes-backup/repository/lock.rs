@@ -6,13 +6,14 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use k8s_openapi::api::core::v1::Node;
 use rustix::time::{ClockId, clock_gettime};
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, ListParams};
 use sampan_pki::files::{create_private_dir, write_atomic};
+use sampan_util::disk;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
@@ -25,7 +26,11 @@ use crate::task::{self, Action, random_id};
 const HOLDERS: &str = "backup-locks/holders";
 /// In the data directory: the [`WatchedLocks`] of each repository.
 const WATCHED: &str = "backup-locks/watched";
+/// A record, and the two directories of [`HOLDERS`].
+const RECORD_DEPTH: usize = 3;
 const MAX_HOLDERS: usize = 256;
+/// Between the dates of two records. Some file systems keep only seconds.
+const DATE_STEP: Duration = Duration::from_secs(1);
 const HOLDER_PREFIX: &str = "sampan-";
 const MAX_HOST_NAME_BYTES: usize = 64;
 /// Each query is a few writes to the datastore.
@@ -60,24 +65,39 @@ impl LockHolder {
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a record that is not listed only stays longer"
-)]
+/// Creates and locks a holder's record, and removes the oldest ones.
 fn record(directory: &Path, name: &str) -> anyhow::Result<File> {
     create_private_dir(directory)?;
-    let mut older = Vec::from_iter(fs::read_dir(directory)?.flatten());
+    let dated = |path: PathBuf| Some((path.metadata().ok()?.modified().ok()?, path));
+    let paths = disk::list(directory)?.unwrap_or_default();
+    let mut older = Vec::from_iter(paths.into_iter().filter_map(dated));
+    older.sort();
     if older.len() >= MAX_HOLDERS {
-        older.sort_by_cached_key(|entry| entry.metadata().and_then(|file| file.modified()).ok());
-        for entry in &older[..MAX_HOLDERS / 2] {
-            if is_released(&entry.path()) {
-                drop(fs::remove_file(entry.path()));
+        for (_, path) in &older[..MAX_HOLDERS / 2] {
+            if is_released(path) {
+                drop(fs::remove_file(path));
             }
         }
     }
 
-    let file = File::create(directory.join(name))?;
+    let path = directory.join(name);
+    let file = File::create(&path)?;
     file.lock()?;
+
+    // The dates only give the order. After a boot in 1970, the clock would make the newest records the first to go.
+    let next = |(newest, _): &(SystemTime, PathBuf)| newest.checked_add(DATE_STEP);
+    let dated = older
+        .last()
+        .and_then(next)
+        .map_or(Ok(()), |time| file.set_modified(time));
+    // restic syncs its lock, so a power cut must not take the record that proves the lock dead.
+    let synced = dated.and_then(|()| file.sync_all()).and_then(|()| {
+        let mut entries = path.ancestors().take(RECORD_DEPTH);
+        entries.try_for_each(|entry| disk::sync_parent(entry).map_err(io::Error::from))
+    });
+    if let Err(error) = synced {
+        tracing::warn!(%error, "after a power cut, a lock of the repository may stay for 30 minutes");
+    }
     Ok(file)
 }
 
@@ -287,5 +307,22 @@ mod tests {
         assert!(has_ended(&own.path, &name));
         assert!(!has_ended(&other.path, &name));
         assert!(!has_ended(&own.path, "sampan-/../") && !has_ended(&own.path, ""));
+    }
+
+    #[test]
+    fn the_oldest_records_go_first_although_the_clock_was_set_back() {
+        let own = Scratch::create(&std::env::temp_dir(), "sampan-dates").unwrap();
+        let directory = own.path.join(HOLDERS);
+        fs::create_dir_all(&directory).unwrap();
+        let future = SystemTime::now() + Duration::from_hours(24);
+        for index in 1..MAX_HOLDERS {
+            let file = File::create(directory.join(format!("{HOLDER_PREFIX}{index}")));
+            file.unwrap().set_modified(future).unwrap();
+        }
+
+        let last = LockHolder::new(&own.path).host_name;
+        LockHolder::new(&own.path);
+        assert!(fs::read_dir(directory).unwrap().count() < MAX_HOLDERS);
+        assert!(has_ended(&own.path, &last));
     }
 }

@@ -11,6 +11,7 @@ mod timeouts;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -40,6 +41,7 @@ use tasks::{Observed, Planner};
 
 /// The newest format of [`RECOVERY_FILE`].
 const RECOVERY_FORMAT: u64 = 1;
+const RESTORE_RETRY: Duration = Duration::from_secs(10);
 /// A backup that takes longer gets a Warning, but goes on: a first upload can take days.
 const SLOW_BACKUP: SignedDuration = SignedDuration::from_hours(24);
 
@@ -95,13 +97,55 @@ impl Drop for Controller {
     }
 }
 
+/// Why a reconcile has failed.
+#[derive(Debug, thiserror::Error)]
+enum ReconcileError {
+    #[error(transparent)]
+    Api(#[from] Error),
+    /// A failure of this server, such as a file that it cannot read.
+    #[error("cannot finish the restore of the cluster: {0:#}")]
+    Restore(anyhow::Error),
+}
+
+impl ReconcileError {
+    /// Keeps the kind of an API error among the causes of a step that follows a restore.
+    fn of_restore(error: anyhow::Error) -> Self {
+        match error.downcast_ref::<Error>() {
+            Some(Error::Api(status)) => {
+                let contexts = error.chain().take_while(|cause| !cause.is::<Error>());
+                let prefix = String::from_iter(contexts.map(|context| format!("{context}: ")));
+                let mut status = status.clone();
+                status.message.insert_str(0, &prefix);
+                Self::Api(status.into())
+            }
+            Some(cause) => Self::Api(cause.clone()),
+            None => Self::Restore(error),
+        }
+    }
+}
+
 impl Reconcile for Controller {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        let as_error = |error: anyhow::Error| Error::Malformed(format!("{error:#}"));
+        match self.reconcile_all(api).await {
+            Ok(()) => Ok(()),
+            Err(ReconcileError::Api(error)) => Err(error),
+            // The runtime retries only the errors of the API.
+            Err(error @ ReconcileError::Restore(_)) => {
+                tracing::error!("{error}");
+                api.again_after(RESTORE_RETRY);
+                Ok(())
+            }
+        }
+    }
+}
+
+impl Controller {
+    async fn reconcile_all(&mut self, api: &Reconciler) -> Result<(), ReconcileError> {
         // A webhook can refuse the branch until its own volume is restored, so only backups wait for that.
         let branched = lineage::branch_if_restored(&api.client, self.server.settings()).await;
-        let branched = branched.map_err(as_error);
-        self.begin_recovery(&api.client).await.map_err(as_error)?;
+        let branched = branched.map_err(ReconcileError::of_restore);
+        let begun = self.begin_recovery(&api.client).await;
+        begun.map_err(ReconcileError::of_restore)?;
         // Before the ConfigMap is read, so that it shows what a finished job has written.
         self.jobs.iter_mut().for_each(jobs::Jobs::collect);
         let own = ListParams::fields(format!("metadata.name={NAME}"));
@@ -204,11 +248,9 @@ impl Reconcile for Controller {
                 .backups(&seen, &due, &pods, policy.max_pause_millis);
             self.execute(api, plans).await?;
         }
-        followed.and(compared).and(marked)
+        Ok(followed.and(compared).and(marked)?)
     }
-}
 
-impl Controller {
     /// Executes all plans, and returns the first error.
     async fn execute(&self, api: &Reconciler, plans: Vec<Plan>) -> Result<(), Error> {
         let mut result = Ok(());

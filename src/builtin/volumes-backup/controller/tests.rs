@@ -1,8 +1,6 @@
 //! The controller against an API server whose caches lag by more than any pause of the controller.
 #![allow(clippy::unwrap_used)]
 
-use std::time::Duration;
-
 use sampan_client::testing::FakeServer;
 use sampan_client::{Patch, Resource};
 use sampan_types::backup::{ClusterJob, Policy};
@@ -276,4 +274,26 @@ async fn recoveries_that_keep_failing_do_not_stop_the_backups() {
     let actions = finish_all(&server).await;
     assert_eq!(actions.len(), MAX_OPEN_TASKS + 1);
     assert!(actions.iter().any(|action| action.volumes() == ["due"]));
+}
+
+#[test]
+fn a_failure_after_a_restore_is_reported_as_what_it_is() {
+    let damaged = disk::Error::damaged(RECOVERY_FILE.as_ref(), "cut off");
+    let local = ReconcileError::of_restore(damaged.into()).to_string();
+    assert!(local.starts_with("cannot finish the restore") && local.contains(RECOVERY_FILE));
+    assert!(!local.contains("API server"), "{local}");
+
+    let of_api = |cause: Error| {
+        let error = anyhow::Error::from(cause).context("cannot mark");
+        match ReconcileError::of_restore(error) {
+            ReconcileError::Api(error) => error,
+            other => panic!("{other}"),
+        }
+    };
+    let unreachable = of_api(Error::Unreachable("refused".to_owned()));
+    assert!(matches!(unreachable, Error::Unreachable(_)));
+    let conflict = json!({"reason": "Conflict", "code": 409, "message": "changed"});
+    let conflict = of_api(Error::Api(serde_json::from_value(conflict).unwrap()));
+    assert!(conflict.is_conflict());
+    assert_eq!(conflict.to_string(), "cannot mark: changed");
 }

@@ -53,7 +53,13 @@ impl Session {
                     if !is_quiet {
                         self.note(&format!("{image}: pulled on node {node}"));
                     }
-                    pulled.insert(image, image_facts(*details));
+                    let recorded = versions::recorded(&survey.record)
+                        .get(image.as_str())
+                        .copied();
+                    let details = self
+                        .keep_equal_version(node, &image, recorded, *details)
+                        .await?;
+                    pulled.insert(image, image_facts(details));
                 }
                 Ok(_) => failures.push(format!("{image}: not found")),
                 Err(error) => failures.push(error.to_string()),
@@ -131,7 +137,10 @@ impl Session {
                 None => !versions.contains_key(format!("{name}@{}", image.id).as_str()),
             };
             if is_fresh || is_current || recorded.is_none() {
-                return Ok(Some(*image));
+                return Ok(Some(
+                    self.keep_equal_version(node, name, recorded, *image)
+                        .await?,
+                ));
             }
         }
 
@@ -150,6 +159,27 @@ impl Session {
                 _ => None,
             },
         )
+    }
+
+    /// Gives a pulled image the `recorded` digest if that stands for the same ID. A registry renews an index whenever another
+    /// architecture is added, which is no update.
+    async fn keep_equal_version(
+        &self,
+        node: &str,
+        name: &str,
+        recorded: Option<&str>,
+        mut pulled: ImageDetails,
+    ) -> Result<ImageDetails> {
+        if let Some(digest) =
+            recorded.filter(|digest| pulled.digest.as_ref().is_some_and(|new| new != digest))
+            && let PullResponse::Ready { image, .. } = self
+                .request_image(node, &format!("{name}@{digest}"), PullPolicy::Never, true)
+                .await?
+            && image.id == pulled.id
+        {
+            pulled.digest = Some(digest.to_owned());
+        }
+        Ok(pulled)
     }
 
     /// Repeats the request until the image is ready or absent.

@@ -215,12 +215,16 @@ pub(crate) async fn execute(
     terminal: &Terminal,
     request: &UndoRequest,
 ) -> anyhow::Result<()> {
-    if let Some(confirmed) = operator.confirm_undo(request).await? {
-        let summary = request.choice.summary(&confirmed.plan);
+    while let Some(confirmed) = operator.confirm_undo(request).await? {
+        let summary = confirmed.summary.clone();
+        let is_last = !confirmed.precedes_request;
         let restored = operator.undo(request, confirmed).await?;
         operator.back_up_undone(&restored).await;
         terminal.clear();
         print::say(summary);
+        if is_last {
+            break;
+        }
     }
     Ok(())
 }

@@ -228,7 +228,7 @@ impl ControlPlane {
             &relay,
             &aggregation,
         );
-        let updates = front.update_coordinator();
+        let updates = front.update_coordinator(settings);
         let (images, dashboard) = (front.images.clone(), front.dashboard.clone());
         let serving = front.serve(
             listener,
@@ -603,8 +603,9 @@ impl Front {
         })
     }
 
-    fn update_coordinator(&self) -> Coordinator {
+    fn update_coordinator(&self, settings: &Settings) -> Coordinator {
         Coordinator {
+            server_dir: settings.server_dir(),
             client: Client::new(self.server.transport(components::backup_controller_user())),
         }
     }
@@ -658,7 +659,9 @@ impl Front {
             .merge(sampan_cluster::ha::admission::router(admission))
             .merge(sampan_backup::router(settings, given.datastore.store()))
             .merge(given.tunnels.router())
-            .merge(crate::backups::updates_router(self.update_coordinator()))
+            .merge(crate::backups::updates_router(
+                self.update_coordinator(settings),
+            ))
             .merge(self.images.router())
             .merge(image_uploads::router(imports))
             .merge(crate::exposure::router(

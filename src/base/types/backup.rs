@@ -19,6 +19,8 @@ const FORMAT: u64 = 1;
 /// The reasons of the events about an update with and without its snapshot.
 pub const PROTECTED: &str = "UpdateSnapshotTaken";
 pub const UNPROTECTED: &str = "UpdateSnapshotFailed";
+/// Why a container waits whose data a newer image has written, after a restore of the cluster.
+pub const OLDER_THAN_DATA: &str = "ImageOlderThanData";
 
 pub const POLICY: &str = "policy";
 /// When the present repository was set up.

@@ -194,6 +194,8 @@ pub const REPLICAS_FINALIZER: &str = "sampan.io/replicas";
 pub const REPLICATED_PROVISIONER: &str = "sampan.io/replicated";
 /// On a claim that a restore has created: the claim whose snapshot it got.
 pub const RESTORED_FROM: &str = "sampan.io/restored-from";
+/// On a workload: the image that may start although a newer one has written its data.
+pub const START_ON_NEWER_DATA: &str = "sampan.io/start-on-newer-data";
 /// On the CRD of ReplicatedVolume. 0.3.0's has none.
 pub const STORAGE_SCHEMA_REVISION: &str = "storage.sampan.io/schema-revision";
 /// On a StorageClass or a PersistentVolume: `false` deletes the data at once.

@@ -21,6 +21,7 @@ use super::task::{Captured, random_id};
 use super::{DATA, Volume, WORK_DIRECTORY};
 use crate::local_storage::claim::ClaimTemplate;
 use crate::node::position::record;
+use crate::node::record_file;
 use crate::plan::source::Copies;
 use crate::plan::{history, order};
 use crate::repository::receipt;
@@ -356,7 +357,16 @@ impl Capture<'_> {
         for (index, volume) in request.volumes.iter().enumerate() {
             let (_, work) = &self.directories[index];
             let Descent { is_tracked, newer } = &self.descents[index];
+            // After the data: a record that is too old would let the old image start on migrated data.
+            let record =
+                record_file::edit(&request.agent_dir, &volume.claim, &volume.path, |record| {
+                    record.pack()
+                });
+            let record = record.inspect_err(
+                |error| tracing::warn!(%error, "a snapshot does not record its images"),
+            );
             let snapshot = Snapshot {
+                packed_record: record.unwrap_or_default(),
                 is_tracked: *is_tracked,
                 behind: newer.iter().map(|newer| newer.run.as_str()).collect(),
                 ..common.clone()

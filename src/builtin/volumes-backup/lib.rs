@@ -24,6 +24,7 @@ mod stage;
 mod static_volume;
 pub mod task;
 pub mod update;
+mod workloads;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

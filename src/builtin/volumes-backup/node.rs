@@ -4,16 +4,19 @@
 
 mod backup;
 mod copy;
+mod gate;
 mod import;
 mod lookup;
 pub(crate) mod position;
 mod queue;
+pub(crate) mod record_file;
 mod recover;
 mod recover_static;
 mod restore;
 mod retire;
 mod trash;
 mod undo;
+mod unprotected;
 mod update;
 mod update_client;
 mod update_upload;
@@ -32,9 +35,11 @@ use crate::repository::control::Control;
 use crate::repository::restic::Restic;
 use crate::repository::{Repository, blocking, lock};
 use crate::task::{Action, Extent, Outcome, Task};
+use crate::update::record::ImageRecord;
 use crate::{Volume, freezer};
 use queue::Queue;
 
+pub use gate::UpdateGate;
 pub use update::UpdateGuard;
 
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,6 +56,8 @@ pub struct Worker {
     pub name: String,
     /// Acts as the node.
     pub node_client: Client,
+    /// Acts as the node too, and on an agent keeps what it reads for the time without a server.
+    pub caching_client: Client,
     /// The component's own identity, which may read the repository's credentials.
     pub client: Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<Client>> + Send + Sync>,
 }
@@ -65,6 +72,7 @@ pub async fn run(worker: Arc<Worker>, stop: Shutdown) {
     tokio::select! {
         () = api.run("volume-backup", &mut queue) => uploads.cancel(),
         () = worker.maintain_copies(&uploads) => {}
+        () = worker.report_unprotected() => {}
     }
 }
 
@@ -91,9 +99,14 @@ impl Worker {
         &self,
         task: Task,
         revision: u64,
+        received: Option<Instant>,
         control: Control,
     ) -> anyhow::Result<Outcome> {
-        let _running = RUNNING.lock().await;
+        let _running = if task.action.is_query() {
+            None
+        } else {
+            Some(RUNNING.lock().await)
+        };
         anyhow::ensure!(!control.is_cancelled(), "cancelled");
         let client = (self.client)().await?;
         await_own_identity(&client).await;
@@ -104,6 +117,7 @@ impl Worker {
             control,
             is_background: task.is_background,
             revision,
+            received,
         };
         let outcome = run.perform(task.action).await?;
         if let Some(path) = &outcome.replaced {
@@ -128,6 +142,8 @@ struct TaskRun<'a> {
     is_background: bool,
     /// The resource version of the Node, with the task on it.
     revision: u64,
+    /// When the node first saw the task. `None` if an earlier process did.
+    received: Option<Instant>,
 }
 
 impl TaskRun<'_> {
@@ -165,9 +181,11 @@ impl TaskRun<'_> {
                 destination,
                 snapshot_id,
                 position,
+                record,
             } => {
                 let fill = move |directory: Directory| directory.install(&snapshot_id, &node);
-                self.install_whole(destination, position, fill).await
+                self.install_whole(destination, position, record.map(|record| *record), fill)
+                    .await
             }
             Action::InstallPath {
                 destination,
@@ -180,7 +198,8 @@ impl TaskRun<'_> {
             Action::InstallEmpty { destination } => {
                 let fill =
                     move |directory: Directory| directory.install_empty(&node).map(|()| None);
-                self.install_whole(destination, None, fill).await
+                self.install_whole(destination, None, Some(ImageRecord::default()), fill)
+                    .await
             }
             Action::InstallTrashed {
                 destination,

@@ -539,6 +539,7 @@ impl Operator {
                 "the data of {} from the trash, deleted at {:.0}",
                 entry.claim, entry.deleted
             ),
+            Source::BeforeUpdate(id) => format!("the copy from before update {id:.8}"),
             Source::Empty(claim) => format!("an EMPTY volume, because {claim} has no snapshot"),
         }
     }

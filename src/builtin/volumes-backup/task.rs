@@ -18,7 +18,7 @@ use crate::overlap::Overlap;
 use crate::repository::control::Progress;
 use crate::repository::snapshot::Snapshot;
 use crate::update::client::ClientStart;
-use crate::update::history::{ImageHistory, Update};
+use crate::update::record::{ImageRecord, Update};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -94,6 +94,9 @@ pub enum Action {
         /// That of the snapshot. Up to version 0.4, commands sent none.
         #[serde(default)]
         position: Option<DirectoryPosition>,
+        /// That of the snapshot, unless it is from before version 0.7.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        record: Option<Box<ImageRecord>>,
     },
     /// Like `Fetch`, for less than all of a snapshot.
     FetchPart {
@@ -198,6 +201,14 @@ impl Action {
         }
     }
 
+    /// Whether it only reads, and so runs beside the node's other tasks. Without paths, `FindOverlaps` waits for those on purpose.
+    pub(super) fn is_query(&self) -> bool {
+        match self {
+            Self::FindOverlaps { paths, .. } => !paths.is_empty(),
+            other => matches!(other, Self::ListUpdates { .. }),
+        }
+    }
+
     /// Nodes of version 0.2 ignore the others.
     pub(super) fn is_known_to_all_versions(&self) -> bool {
         matches!(
@@ -274,7 +285,7 @@ pub struct Outcome {
     pub is_in_use: bool,
     /// The response to [`Action::ListUpdates`].
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub history: Option<ImageHistory>,
+    pub history: Option<ImageRecord>,
     /// The response to [`Action::FindOverlaps`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub overlaps: BTreeMap<PathBuf, Overlap>,

@@ -1,13 +1,18 @@
 //! Snapshots from before an image update, which `sampan undo` returns to.
 //!
-//! Each volume has a [`history`] of the images that ran on it. When the kubelet is about to start another one, the node takes a
-//! local `copy`, and uploads that later. These snapshots have a tag of their own and no place in the order of a claim's copies,
+//! Each volume has a [`record`] of the images that wrote its data. When the `gate` sees another one about to start, the node takes
+//! a local `copy`, and uploads that later. These snapshots have a tag of their own and no place in the order of a claim's copies,
 //! so nothing takes one for the newest data.
 
 pub mod client;
 pub mod coordinator;
 pub mod copy;
-pub mod history;
+pub(crate) mod gate;
+#[cfg(test)]
+mod model;
+pub mod record;
+pub(crate) mod released;
+pub(crate) mod restored;
 #[cfg(test)]
 mod tests;
 pub mod undo;
@@ -25,14 +30,15 @@ use sampan_types::keys;
 use crate::Volume;
 use crate::repository::snapshot::Snapshot;
 use crate::schedule::Frequency;
-use history::UpdateKind;
+use record::UpdateKind;
 
 pub use sampan_kubelet::updates::ContainerImage;
 
 /// Ends the hexadecimal ID of an undo. Version 0.5 knows the snapshots of an undo only by that.
 const UNDO_SUFFIX: &str = "00000000";
+const MAX_MESSAGE_BYTES: usize = 1024;
 const KEEP_LAST: usize = 3;
-const KEEP_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
+pub(crate) const KEEP_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 /// A snapshot displaces only those of its own class. So a loop of retries is bounded, and keeps the only copy of unmigrated data.
 #[derive(PartialEq, Eq)]
@@ -44,7 +50,7 @@ enum RetentionClass {
 
 impl RetentionClass {
     /// Version 0.5 stored no `update` with a snapshot.
-    fn of(id: &str, update: Option<&history::Update>) -> Self {
+    fn of(id: &str, update: Option<&record::Update>) -> Self {
         match update {
             None if id.ends_with(UNDO_SUFFIX) => Self::Undo,
             Some(update) if matches!(update.kind, UpdateKind::PendingUndo | UpdateKind::Undo) => {
@@ -73,7 +79,10 @@ pub(crate) fn warn_unprotected(recorder: &Recorder, claim: &ObjectKey, reason: &
         about,
         true,
         UNPROTECTED,
-        format!("an update cannot be undone: {reason}"),
+        sampan_util::text::bounded(
+            &format!("an update cannot be undone: {reason}"),
+            MAX_MESSAGE_BYTES,
+        ),
     );
 }
 

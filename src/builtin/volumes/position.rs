@@ -67,6 +67,14 @@ pub fn last_recorded(directory: &Path, spare: Option<&Path>) -> Option<Directory
     find(directory, spare).map(|(_, record)| record.position)
 }
 
+/// The file beside or inside the directory, if it has its position there.
+pub fn file(directory: &Path) -> Option<PathBuf> {
+    let file = locate(directory, true).ok()??;
+    // A Pod may have the parent of a static volume mounted, and have planted a link.
+    let work = disk::entry(file.parent()?).ok()??;
+    (work.is_dir() && disk::exists(&file).ok()?).then_some(file)
+}
+
 fn find(directory: &Path, spare: Option<&Path>) -> Option<(PathBuf, Record)> {
     let search = || -> Result<Option<(PathBuf, Record)>, disk::Error> {
         let Some(own) = locate(directory, spare.is_some())? else {

@@ -233,7 +233,10 @@ impl Membership {
         })
     }
 
-    pub(crate) fn update_coordinator(self: &Arc<Self>, node: &str) -> coordinator::Notify {
+    pub(crate) fn update_coordinator(
+        self: &Arc<Self>,
+        node: &str,
+    ) -> sampan_volumes_backup::update::client::Notify {
         let membership = Arc::clone(self);
         let node = node.to_owned();
         Arc::new(move |notice| {

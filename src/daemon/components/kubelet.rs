@@ -20,7 +20,7 @@ use sampan_kubelet::settings::ImageGc;
 use sampan_kubelet::{Kubelet, Settings};
 use sampan_net::health::CheckScope;
 use sampan_util::{Backoff, Shutdown, task};
-use sampan_volumes_backup::node::UpdateGuard;
+use sampan_volumes_backup::node::{UpdateGate, UpdateGuard};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -201,12 +201,17 @@ impl PreparedKubelet {
             node: node.identity.name.clone(),
             client: self.client.clone(),
         };
+        let on_node =
+            sampan_client::ListParams::fields(format!("spec.nodeName={}", self.settings.node_name));
+        let gate = UpdateGate {
+            guard,
+            pods: informers.lister_with(None, on_node),
+            notify: node.membership.update_coordinator(&node.identity.name),
+        };
         let kubelet = Kubelet::new(
             self.settings.clone(),
             sampan_kubelet::KubeletDeps {
-                update_hook: Some(
-                    guard.into_hook(node.membership.update_coordinator(&node.identity.name)),
-                ),
+                update_hook: Some(gate.into_hook()),
                 lease_interval: lease_interval(node, &informers),
                 informers,
                 client: self.client.clone(),

@@ -8,7 +8,7 @@ use sampan_volumes_backup::{controller, node};
 use tokio::sync::OnceCell;
 
 use super::addon::EVENTS;
-use super::{Component, Context, Disable, Grant, Identity, Instance, Role};
+use super::{Component, Context, Disable, Grant, Host as _, Identity, Instance, Role};
 use crate::agent::NodeHost;
 use crate::server::ServerHost;
 
@@ -60,6 +60,7 @@ pub(super) const CONTROLLER: Component = Component {
             rules: &[
                 "create - configmaps,secrets",
                 "get,list,watch,patch - configmaps sampan-backup",
+                "get,update - configmaps sampan-restored-workloads",
                 "get,update - secrets sampan-backup,sampan-backup-password",
                 "get - secrets sampan-backup-offsite",
             ],
@@ -86,6 +87,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let worker = Arc::new(node::Worker {
         settings: host.settings.clone(),
         name: host.identity.name.clone(),
+        caching_client: host.client(None).await?,
         node_client: host.membership.kubelet.clone(),
         client: Box::new(client),
         install_restic: crate::backups::install_restic,

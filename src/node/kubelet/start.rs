@@ -156,7 +156,14 @@ impl StartSequence {
             &image.id,
             run,
         ))
-        .await;
+        .await
+        .map_err(|newer| {
+            let failure = ContainerStartError {
+                reason: sampan_types::backup::OLDER_THAN_DATA.to_owned(),
+                message: newer.to_string(),
+            };
+            self.failed(container, failure)
+        })?;
         let mut config = self
             .configure(container, image, restart_count)
             .await

@@ -16,8 +16,20 @@ use crate::volumes::MountedVolumes;
 /// Longer than any valid image reference, with its tag and digest.
 const MAX_REFERENCE_BYTES: usize = 600;
 
-/// The container starts when the future ends.
-pub type UpdateHook = Arc<dyn Fn(ImageUse) -> BoxFuture<'static, ()> + Send + Sync>;
+/// The container starts when the future ends. After an error, the kubelet asks again later.
+pub type UpdateHook =
+    Arc<dyn Fn(ImageUse) -> BoxFuture<'static, Result<(), NewerData>> + Send + Sync>;
+
+/// Why an image may not start yet: a newer one has written its data.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{successor} has written the data of claim {claim}, and {} the earlier image {image}", if *.is_restored { "the restored cluster still has" } else { "no server confirms the return to" })]
+pub struct NewerData {
+    pub claim: String,
+    pub image: ContainerImage,
+    pub successor: ContainerImage,
+    /// A server has said that the image comes from a restore of the cluster.
+    pub is_restored: bool,
+}
 
 /// One version of an image. What is unknown is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,18 +121,18 @@ pub(crate) async fn report(
     container: &Container,
     image: &str,
     run: RunKind,
-) {
+) -> Result<(), NewerData> {
     let mut claims = writable_claims(pod, volumes);
     // CSI and NFS volumes are mounted there.
     claims.retain(|(_, path)| !path.starts_with(&context.dirs.pods));
     let may_change_data = !claims.is_empty()
         || (run == RunKind::First && sampan_types::app::is_of_instance(&pod.metadata));
     let Some(hook) = context.update_hook.as_ref().filter(|_| may_change_data) else {
-        return;
+        return Ok(());
     };
     let kind = pod::find_container(pod, &container.name).map(|(kind, _)| kind);
     if kind == Some(ContainerKind::Ephemeral) {
-        return;
+        return Ok(());
     }
 
     let name = container.image.as_deref().unwrap_or_default();
@@ -132,7 +144,7 @@ pub(crate) async fn report(
         run,
         claims,
     })
-    .await;
+    .await
 }
 
 /// Reports the containers that an earlier kubelet has started. Otherwise their next update could pass for a first start.
@@ -160,7 +172,8 @@ pub(crate) fn report_adopted(
     let volumes = volumes.clone();
     sampan_util::task::spawn("adopted-images", async move {
         for (container, image) in runs {
-            report(
+            // What runs already never waits.
+            let _ = report(
                 &context,
                 &pod,
                 &volumes,

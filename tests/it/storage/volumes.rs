@@ -10,6 +10,7 @@ mod offsite;
 mod s3;
 mod trial;
 mod unclaimed;
+mod updates;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -78,6 +78,8 @@ impl TaskRun<'_> {
         let volume = self.own_volume(name).await?;
         let key = &volume.claim;
         let claim = unless_forbidden(self.client.get(key.namespace(), &key.name).await)?;
+        // So that the gate has the present opt-outs and excludes without a server. The node may read only the volumes of its Pods.
+        drop(Volume::get(&self.worker.caching_client, name).await);
         let excludes = self.excludes(&volume, content::check_is_present).await?;
 
         let path = volume.path.clone();

@@ -30,6 +30,12 @@ impl TaskRun<'_> {
         let watched = [source.path.clone()];
         let name = destination.volume.clone();
         let target = path.clone();
+        let claim = source.claim.clone();
+        let images = self
+            .guard()
+            .edit(&claim, &source.path, |record| record.clone())
+            .await
+            .ok();
         let copy = blocking(move || {
             let directory = Directory::new(&destination.volume, &target);
             let replaced = directory.copy_from(&source.path, &node, &reserve, &control)?;
@@ -40,6 +46,9 @@ impl TaskRun<'_> {
         });
         // The task's end cancels a copy that is given up.
         let (replaced, is_recorded) = crate::deadline::watch(&watched, copy).await??;
+        self.guard()
+            .exchange_record(&claim, &path, images, replaced.as_deref())
+            .await;
         if !is_recorded {
             self.record_filled(&name, &path, None).await?;
         }

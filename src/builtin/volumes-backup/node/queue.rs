@@ -23,6 +23,10 @@ pub(super) struct Queue {
     /// By task. The cached Node may not have them yet.
     reports: BTreeMap<String, Report>,
     running: Option<(String, Job<Outcome>)>,
+    /// By task. They run beside the other one, so that a command can look before it asks, and cancels nothing for that.
+    queries: BTreeMap<String, Job<Outcome>>,
+    /// When this process was the first to see each task.
+    received: BTreeMap<String, Instant>,
     reported_at: Instant,
 }
 
@@ -34,9 +38,14 @@ impl Reconcile for Queue {
         // Before any task is answered, so that a command knows its hold to be in force.
         path_hold::enforce(&node);
         let tasks = task::tasks(&node);
-        self.reports
-            .retain(|id, _| tasks.iter().any(|(other, _)| other == id));
+        let exists = |id: &String| tasks.iter().any(|(other, _)| other == id);
+        self.reports.retain(|id, _| exists(id));
+        self.queries.retain(|id, _| exists(id));
+        self.received.retain(|id, _| exists(id));
         for (id, task) in &tasks {
+            if !self.reports.contains_key(id) && task::report(&node, id).is_none() {
+                self.received.insert(id.clone(), Instant::now());
+            }
             let queued = || Report {
                 progress: Progress {
                     phase: "waiting for the node's other tasks".into(),
@@ -58,7 +67,9 @@ impl Reconcile for Queue {
             .resource_version
             .as_deref()
             .unwrap_or_default();
-        self.start_next(&tasks, revision.parse().unwrap_or(0), api);
+        let revision = revision.parse().unwrap_or(0);
+        self.start_queries(&tasks, revision, api);
+        self.start_next(&tasks, revision, api);
 
         let mut changes = Map::new();
         let annotations = node.metadata.annotations.iter().flatten();
@@ -92,37 +103,67 @@ impl Queue {
             worker,
             reports: BTreeMap::new(),
             running: None,
+            queries: BTreeMap::new(),
+            received: BTreeMap::new(),
             reported_at: Instant::now(),
         }
     }
 
     fn collect(&mut self) {
-        let Some((id, job)) = &mut self.running else {
-            return;
-        };
-        let Some(result) = job.take_result() else {
-            return;
-        };
-        let mut outcome = result.unwrap_or_else(|error| {
-            tracing::warn!("a volume task failed: {error:#}");
-            Outcome::failed(format!("on node {}: {error:#}", self.node.name))
-        });
-        outcome.finished = Timestamp::now();
-        if let Some(report) = self.reports.get_mut(id) {
-            *report = Report {
-                progress: Progress::default(),
-                outcome: Some(outcome),
-            };
+        let running = self.running.iter_mut().map(|(id, job)| (&*id, job));
+        let results = running
+            .chain(&mut self.queries)
+            .filter_map(|(id, job)| Some((id.clone(), job.take_result()?)));
+        for (id, result) in Vec::from_iter(results) {
+            let mut outcome = result.unwrap_or_else(|error| {
+                tracing::warn!("a volume task failed: {error:#}");
+                Outcome::failed(format!("on node {}: {error:#}", self.node.name))
+            });
+            outcome.finished = Timestamp::now();
+            if let Some(report) = self.reports.get_mut(&id) {
+                *report = Report {
+                    progress: Progress::default(),
+                    outcome: Some(outcome),
+                };
+            }
+            self.queries.remove(&id);
+            self.running.take_if(|(running, _)| *running == id);
         }
-        self.running = None;
+    }
+
+    fn is_open(&self, id: &str) -> bool {
+        self.reports
+            .get(id)
+            .is_some_and(|report| report.outcome.is_none())
+    }
+
+    fn spawn(&self, id: &str, task: &Task, revision: u64, api: &Reconciler) -> Job<Outcome> {
+        let phase = format!("{} on node {}", task.action.first_phase(), self.node.name);
+        let (worker, task) = (Arc::clone(&self.worker), task.clone());
+        let received = self.received.get(id).copied();
+        let job = Job::spawn(api.waker(), |control| async move {
+            worker.execute(task, revision, received, control).await
+        });
+        job.control.begin(phase, 0);
+        job
+    }
+
+    fn start_queries(&mut self, tasks: &[(String, Task)], revision: u64, api: &Reconciler) {
+        for (id, task) in tasks {
+            if task.action.is_query() && self.is_open(id) && !self.queries.contains_key(id) {
+                let job = self.spawn(id, task, revision, api);
+                if let Some(report) = self.reports.get_mut(id) {
+                    report.progress = job.control.progress();
+                }
+                self.queries.insert(id.clone(), job);
+            }
+        }
     }
 
     fn start_next(&mut self, tasks: &[(String, Task)], revision: u64, api: &Reconciler) {
-        let mut open = tasks.iter().filter(|(id, _)| {
-            self.reports
-                .get(id)
-                .is_some_and(|report| report.outcome.is_none())
-        });
+        let mut open = tasks
+            .iter()
+            .filter(|(id, task)| self.is_open(id) && !task.action.is_query());
         let is_running = |id: &String| {
             self.running
                 .as_ref()
@@ -138,13 +179,7 @@ impl Queue {
         };
         let report_now = !is_running(id);
         if report_now {
-            let phase = format!("{} on node {}", task.action.first_phase(), self.node.name);
-            let (worker, task) = (Arc::clone(&self.worker), task.clone());
-            let job = Job::spawn(api.waker(), |control| async move {
-                worker.execute(task, revision, control).await
-            });
-            job.control.begin(phase, 0);
-            self.running = Some((id.clone(), job));
+            self.running = Some((id.clone(), self.spawn(id, task, revision, api)));
         }
         // Each report is a write to the datastore, so progress is reported only to a command that shows it.
         let is_due = !task.is_background && self.reported_at.elapsed() >= PROGRESS_INTERVAL;

@@ -42,6 +42,15 @@ impl TaskRun<'_> {
         }
 
         if let Some(restored) = outcome.captured.first() {
+            let record = restored.snapshot.record_for(name);
+            self.guard()
+                .exchange_record(
+                    &volume.claim,
+                    &volume.path,
+                    record,
+                    outcome.replaced.as_deref(),
+                )
+                .await;
             let source = restored.snapshot.directory_position();
             self.record_filled(name, &volume.path, Some(source)).await?;
             if restored.snapshot.behind.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use sampan_client::ObjectKey;
 use sampan_types::inventory::DirectoryPosition;
 
 use super::TaskRun;
@@ -11,6 +12,7 @@ use crate::overlap::{self, Overlap};
 use crate::repository::blocking;
 use crate::repository::snapshot::Snapshot;
 use crate::task::{Destination, Extent, Outcome};
+use crate::update::record::ImageRecord;
 
 impl TaskRun<'_> {
     pub(super) async fn find_overlaps(
@@ -68,16 +70,21 @@ impl TaskRun<'_> {
         })
     }
 
-    /// Like [`Self::install`], for all of a volume. `source` is the position of the snapshot that it gets.
+    /// Like [`Self::install`], for all of a volume. `source` and `record` are those of the snapshot that it gets.
     pub(super) async fn install_whole(
         &self,
         destination: Destination,
         source: Option<DirectoryPosition>,
+        record: Option<ImageRecord>,
         fill: impl FnOnce(Directory) -> anyhow::Result<Option<PathBuf>> + Send + 'static,
     ) -> anyhow::Result<Outcome> {
         let name = destination.volume.clone();
+        let claim = ObjectKey::new(&destination.namespace, &destination.claim);
         let outcome = self.install(destination, fill).await?;
         if let Some(path) = &outcome.path {
+            self.guard()
+                .exchange_record(&claim, path, record, outcome.replaced.as_deref())
+                .await;
             self.record_filled(&name, path, source).await?;
         }
         Ok(outcome)

@@ -8,6 +8,7 @@ use crate::fetch::Directory;
 use crate::local_storage::directory;
 use crate::repository::blocking;
 use crate::task::Outcome;
+use crate::update::record::ImageRecord;
 
 impl TaskRun<'_> {
     pub(super) async fn retire(&self, name: String, path: PathBuf) -> anyhow::Result<Outcome> {
@@ -22,18 +23,23 @@ impl TaskRun<'_> {
             return Ok(Outcome::default());
         };
 
-        // It would be outdated if the volume came back.
-        self.guard()
-            .edit(&volume.claim, &path, |history| {
-                *history = Default::default()
-            })
-            .await?;
+        let (claim, former) = (volume.claim.clone(), path.clone());
         let replaced = blocking(move || match volume.replicated() {
             Some(_) => Directory::new(&name, &path).move_aside(),
             None => Directory::new(&name, &path).retire(&volume.node),
         });
+        let replaced = replaced.await?;
+        // The record would be outdated if the volume came back.
+        self.guard()
+            .exchange_record(
+                &claim,
+                &former,
+                Some(ImageRecord::default()),
+                replaced.as_deref(),
+            )
+            .await;
         Ok(Outcome {
-            replaced: replaced.await?,
+            replaced,
             ..Outcome::default()
         })
     }

@@ -1,13 +1,20 @@
 //! The tasks that list, restore and delete the volumes in the trash.
 
+use std::path::Path;
+
+use sampan_client::ObjectKey;
 use serde_json::json;
 
+use super::record_file;
 use super::{TaskRun, Worker};
 use crate::Volume;
 use crate::fetch::Directory;
+use crate::local_storage::directory::belongs_to;
 use crate::local_storage::trash::Trash;
+use crate::local_storage::trash::TrashedVolume;
 use crate::repository::blocking;
 use crate::task::{Destination, Outcome};
+use crate::update::record::ImageRecord;
 
 /// A report has to fit into an annotation.
 const MAX_TRASH_REPORT_BYTES: usize = 128 << 10;
@@ -76,8 +83,11 @@ impl TaskRun<'_> {
         let mut path = self.path_of(&destination).await?;
         let (trash, trashed) = (self.worker.trash(), trashed.to_owned());
         let name = destination.volume.clone();
+        let claim = ObjectKey::new(&destination.namespace, &destination.claim);
+        let agent_dir = self.worker.settings.agent_dir();
         let installed = blocking(move || {
             let entry = trash.get(&trashed)?;
+            let record = record_of(&agent_dir, &entry, &destination.volume);
             if is_new {
                 // On the disk that has the data.
                 path = entry
@@ -86,16 +96,38 @@ impl TaskRun<'_> {
             }
             let replaced = Directory::new(&destination.volume, &path)
                 .install_trashed(&trash, &entry, is_dry_run)?;
-            Ok(Outcome {
+            let outcome = Outcome {
                 replaced,
                 path: Some(path),
                 ..Outcome::default()
-            })
+            };
+            Ok((outcome, record))
         });
-        let outcome = installed.await?;
+        let (outcome, record) = installed.await?;
         if let Some(path) = outcome.path.as_ref().filter(|_| !is_dry_run) {
+            self.guard()
+                .exchange_record(&claim, path, record, outcome.replaced.as_deref())
+                .await;
             self.record_filled(&name, path, None).await?;
         }
         Ok(outcome)
     }
+}
+
+/// The record that `volume` gets with the data of this entry, if that has one. Blocking.
+fn record_of(agent_dir: &Path, entry: &TrashedVolume, volume: &str) -> Option<ImageRecord> {
+    let (namespace, name) = entry.claim.split_once('/')?;
+    let path = entry.unclaimed_path.as_ref().unwrap_or(&entry.origin);
+    let mut record = record_file::edit(
+        agent_dir,
+        &ObjectKey::new(namespace, name),
+        path,
+        |record| record.clone(),
+    )
+    .ok()?;
+    // Its copies are found by the name of their volume.
+    if !belongs_to(&entry.origin, volume) {
+        record.updates.clear();
+    }
+    (!record.images.is_empty()).then_some(record)
 }

@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use k8s_openapi::api::core::v1::Pod;
+use sampan_client::ListParams;
 
 use super::TaskRun;
 use super::update::{COPY_TIMEOUT, UpdateGuard, lock_namespace};
@@ -12,7 +14,7 @@ use crate::repository::blocking;
 use crate::repository::control::Reserve;
 use crate::task::{Destination, Extent, Outcome};
 use crate::update::copy::Upload;
-use crate::update::history::{ImageHistory, Update, UpdateKind};
+use crate::update::record::{ImageRecord, Update, UpdateKind};
 
 /// For the copy of the data that an undo replaces. The owner waits for it, and can interrupt it.
 const UNDO_COPY_TIMEOUT: Duration = Duration::from_hours(1);
@@ -28,6 +30,8 @@ impl TaskRun<'_> {
 
     pub(super) async fn list_updates(&self, name: &str) -> anyhow::Result<Outcome> {
         let volume = self.own_volume(name).await?;
+        // An update whose copy is being taken is not recorded yet.
+        let _lock = lock_namespace(&volume.claim.namespace).await;
         let history = self
             .guard()
             .edit(&volume.claim, &volume.path, |history| history.clone())
@@ -36,6 +40,11 @@ impl TaskRun<'_> {
             history: Some(history),
             ..Outcome::default()
         })
+    }
+
+    pub(super) async fn own_pods(&self) -> Result<Vec<Pod>, sampan_client::Error> {
+        let own = ListParams::fields(format!("spec.nodeName={}", self.worker.name));
+        self.worker.node_client.list(None, &own).await
     }
 
     pub(super) async fn with_uploads(
@@ -87,7 +96,13 @@ impl TaskRun<'_> {
             return Ok(Outcome::default());
         }
         let unprotected = guard
-            .snapshot(volumes, update, deadline, self.control.clone())
+            .snapshot(
+                volumes,
+                self.own_pods().await?,
+                update,
+                deadline,
+                self.control.clone(),
+            )
             .await?;
         Ok(Outcome {
             unprotected,
@@ -148,10 +163,33 @@ impl TaskRun<'_> {
     ) -> anyhow::Result<Outcome> {
         let volume = self.own_volume(&destination.volume).await?;
         let node = self.worker.name.clone();
-        let fill = move |directory: Directory| directory.install(&id, &node);
-        let outcome = self.install_whole(destination, None, fill).await?;
-        self.guard()
-            .edit(&volume.claim, &volume.path, ImageHistory::finish_undo)
+        let (agent_dir, present) = (self.worker.settings.agent_dir(), volume.clone());
+        // The copy is an ancestor of the present data. It is behind whatever that is behind, and supersedes nothing further.
+        let fill = move |directory: Directory| {
+            let position = present.position(&agent_dir);
+            let replaced = directory.install(&id, &node)?;
+            if let Some(position) = position {
+                super::position::record(
+                    &present.path,
+                    present.spare_position(&agent_dir).as_deref(),
+                    &position,
+                );
+            }
+            Ok(replaced)
+        };
+        let outcome = self.install(destination, fill).await?;
+
+        let guard = self.guard();
+        guard
+            .exchange_record(
+                &volume.claim,
+                &volume.path,
+                None,
+                outcome.replaced.as_deref(),
+            )
+            .await;
+        guard
+            .edit(&volume.claim, &volume.path, ImageRecord::finish_undo)
             .await?;
         Ok(outcome)
     }

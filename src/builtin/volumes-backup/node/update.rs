@@ -1,41 +1,40 @@
 //! Takes the snapshots before an update, for the kubelet or for a command.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod};
-use k8s_openapi::jiff::Timestamp;
 use sampan_api::link::Link;
-use sampan_client::{Client, ListParams, ObjectKey, Recorder, pod};
+use sampan_client::{Client, ObjectKey, Recorder};
 use sampan_config::Settings;
-use sampan_kubelet::updates::{ContainerImage, ImageUse, UpdateHook};
-use sampan_types::app::workload_of;
 use sampan_types::backup::{Consistency, PROTECTED, UNPROTECTED};
 use sampan_types::keys;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout_at;
 
+use super::record_file;
+use super::unprotected::UnprotectedUpdate;
 use super::update_upload::COPIES_CHANGED;
 use crate::repository::blocking;
 use crate::repository::control::Control;
 use crate::static_volume::check_mounts;
 use crate::static_volume::excludes::Excludes;
-use crate::update::coordinator::Notify;
 use crate::update::copy::{CopyRun, CopySource, TOO_SLOW, Upload};
-use crate::update::history::{self, ContainerStart, ImageHistory, Update, UpdateKind};
+use crate::update::gate::LastCopy;
+use crate::update::record::{ImageRecord, Update, UpdateKind};
 use crate::update::workload::{self, Images};
 use crate::update::{max_pause, warn_unprotected};
-use crate::{Volume, claims_in_use, stage, uses_any};
+use crate::{Volume, stage, uses_any};
 
-/// How long a new image waits at most, and how much of that the copy may take.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much of a new image's wait the copy may take.
 pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(57);
-const API_TIMEOUT: Duration = Duration::from_secs(10);
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-const TURNED_OFF: &str = "snapshots before updates were off; see `sampan backup setup --help`";
+/// For this long, a copy also serves the other workloads that a rollout reaches.
+const FRESH_FOR: Duration = Duration::from_mins(10);
+/// When this process took its fresh copies, by the IDs of their updates.
+static TAKEN: parking_lot::Mutex<BTreeMap<String, Instant>> =
+    parking_lot::Mutex::new(BTreeMap::new());
 
 /// Takes a node's snapshots before updates.
 #[derive(Clone)]
@@ -63,34 +62,16 @@ pub(super) async fn lock_namespace(namespace: &str) -> OwnedMutexGuard<()> {
     lock.lock_owned().await
 }
 
-impl UpdateGuard {
-    pub fn into_hook(self, notify: Notify) -> UpdateHook {
-        let guard = Arc::new(self);
-        Arc::new(move |image_use: ImageUse| {
-            let guard = Arc::clone(&guard);
-            let notify = Arc::clone(&notify);
-            // A task, so that the copy keeps its lock if the Pod is deleted meanwhile.
-            let task = sampan_util::task::spawn("update-snapshot", async move {
-                if let Err(error) = guard.before_start(&image_use, &notify).await {
-                    let message = format!(
-                        "cannot record the image of container {}, so an update cannot be undone: {error:#}",
-                        image_use.container
-                    );
-                    guard
-                        .recorder()
-                        .warning(&*image_use.pod, UNPROTECTED, message);
-                }
-            });
-            Box::pin(async move {
-                if timeout(START_TIMEOUT, task).await.is_err() {
-                    tracing::warn!(
-                        "a disk does not respond, so a container starts without a snapshot"
-                    );
-                }
-            })
-        })
+pub(super) fn last_copy(record: &ImageRecord) -> LastCopy {
+    let mut taken = TAKEN.lock();
+    taken.retain(|_, time| time.elapsed() < FRESH_FOR);
+    match record.updates.last() {
+        Some(last) if taken.contains_key(&last.id) => LastCopy::Fresh,
+        _ => LastCopy::Older,
     }
+}
 
+impl UpdateGuard {
     pub(super) fn recorder(&self) -> Recorder {
         Recorder::new(self.client.clone(), "volume-backup", &self.node)
     }
@@ -99,182 +80,44 @@ impl UpdateGuard {
         &self,
         claim: &ObjectKey,
         path: &Path,
-        change: impl FnOnce(&mut ImageHistory) -> T + Send + 'static,
+        change: impl FnOnce(&mut ImageRecord) -> T + Send + 'static,
     ) -> anyhow::Result<T> {
         let agent_dir = self.settings.agent_dir();
         let claim = claim.clone();
         let path = path.to_owned();
-        blocking(move || Ok(history::edit(&agent_dir, &claim, &path, change)?)).await
+        blocking(move || Ok(record_file::edit(&agent_dir, &claim, &path, change)?)).await
     }
 
-    async fn before_start(&self, image_use: &ImageUse, notify: &Notify) -> anyhow::Result<()> {
-        let deadline = Instant::now() + COPY_TIMEOUT;
-        let owner = owner_of(&image_use.pod);
-        let start = ContainerStart {
-            key: format!("{owner}/{}", image_use.container),
-            image: image_use.image.clone(),
-            pod: pod::uid(&image_use.pod).to_owned(),
-            run: image_use.run,
-        };
-        let is_update = self.cover_own(image_use, start.clone(), deadline).await?;
-        self.cover_app(notify, image_use, &start, is_update, deadline)
-            .await
-    }
-
-    /// Copies the Pod's own volumes if this start begins an update, and returns whether it does.
-    async fn cover_own(
+    /// See [`record_file::exchange`]. The data is in place by now, so a failure is only logged.
+    pub(super) async fn exchange_record(
         &self,
-        image_use: &ImageUse,
-        start: ContainerStart,
-        deadline: Instant,
-    ) -> anyhow::Result<bool> {
-        let namespace = pod::namespace(&image_use.pod);
-        self.detect_retry(image_use, &start).await?;
-        let claims = self
-            .updated_by(namespace, &start, image_use.claims.clone())
-            .await?;
-        if claims.is_empty() {
-            return Ok(false);
-        }
-
-        // Another Pod may be taking the snapshot of this very update. Without the lock, no time is left for a copy.
-        let _lock = timeout_at(deadline.into(), lock_namespace(namespace)).await;
-        let claims = self.updated_by(namespace, &start, claims).await?;
-        let update = Update {
-            pod: start.pod,
-            ..Update::new(Images::new(), Images::from([(start.key, start.image)]))
+        claim: &ObjectKey,
+        path: &Path,
+        new: Option<ImageRecord>,
+        replaced: Option<&Path>,
+    ) {
+        let (agent_dir, claim) = (self.settings.agent_dir(), claim.clone());
+        let (path, replaced) = (path.to_owned(), replaced.map(Path::to_owned));
+        let exchange = move || {
+            Ok(record_file::exchange(
+                &agent_dir,
+                &claim,
+                &path,
+                new,
+                replaced.as_deref(),
+            )?)
         };
-        let mut volumes = Vec::new();
-        for (claim, path) in claims {
-            let found = timeout(API_TIMEOUT, self.find(namespace, &claim)).await;
-            let failure = match found.context("no server responds").and_then(|found| found) {
-                Ok(Some(found)) => {
-                    volumes.push(found);
-                    continue;
-                }
-                Ok(None) => TURNED_OFF.to_owned(),
-                Err(error) => {
-                    let message =
-                        format!("claim {claim} gets no snapshot before the update: {error:#}");
-                    warn_unprotected(
-                        &self.recorder(),
-                        &ObjectKey::new(namespace, &claim),
-                        &message,
-                    );
-                    self.recorder()
-                        .warning(&*image_use.pod, UNPROTECTED, message);
-                    format!("{error:#}")
-                }
-            };
-            let failed = Update {
-                failure: Some(failure),
-                ..update.clone()
-            };
-            self.edit(&ObjectKey::new(namespace, &claim), &path, move |history| {
-                history.push(history.complete(&failed))
-            })
-            .await?;
+        if let Err(error) = blocking(exchange).await {
+            tracing::warn!("cannot record which images wrote a volume's data: {error:#}");
         }
-        self.snapshot(volumes, &update, deadline, Control::default())
-            .await
-            .map(|_| true)
     }
 
-    /// Makes this start a retry if the workload's other Pods all still have the version from before the last update.
-    async fn detect_retry(
-        &self,
-        image_use: &ImageUse,
-        start: &ContainerStart,
-    ) -> anyhow::Result<()> {
-        for (claim, path) in &image_use.claims {
-            let key = ObjectKey::new(pod::namespace(&image_use.pod), claim);
-            let suspect = start.clone();
-            let old = self
-                .edit(&key, path, move |history| history.retried_from(&suspect))
-                .await?;
-            if let Some(old) = old
-                && self.peers_run_only(&old, image_use, claim).await
-            {
-                let start = start.clone();
-                self.edit(&key, path, move |history| {
-                    history.record_unseen_rollback(&start)
-                })
-                .await?;
-            }
+    /// On a full disk, the report is a single Event.
+    pub(super) async fn report(&self, update: UnprotectedUpdate) {
+        let (agent_dir, saved) = (self.settings.agent_dir(), update.clone());
+        if blocking(move || Ok(saved.save(&agent_dir)?)).await.is_err() && !update.is_believed_off {
+            warn_unprotected(&self.recorder(), &update.claim(), &update.reason);
         }
-        Ok(())
-    }
-
-    /// Whether the workload has other Pods on this claim, and each has the `old` image in this container.
-    async fn peers_run_only(
-        &self,
-        old: &ContainerImage,
-        image_use: &ImageUse,
-        claim: &str,
-    ) -> bool {
-        let namespace = pod::namespace(&image_use.pod);
-        let own = ListParams::fields(format!("spec.nodeName={}", self.node));
-        // Without a server no rollout advances, and a start must not wait for one.
-        let Ok(Ok(mut peers)) =
-            timeout(PEER_TIMEOUT, self.client.list::<Pod>(Some(namespace), &own)).await
-        else {
-            return false;
-        };
-        peers.retain(|peer| {
-            owner_of(peer) == owner_of(&image_use.pod)
-                && !pod::is_being_deleted(peer)
-                && claims_in_use(peer).iter().any(|used| used.name == claim)
-                && pod::uid(peer) != pod::uid(&image_use.pod)
-        });
-
-        let has_old_image = |peer: &Pod| {
-            let lists = peer
-                .status
-                .iter()
-                .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
-            lists.flatten().flatten().any(|container| {
-                let is_its_id = |id: &String| !id.is_empty() && container.image_id.ends_with(id);
-                container.name == image_use.container
-                    && (is_its_id(&old.id) || is_its_id(&old.digest))
-            })
-        };
-        !peers.is_empty() && peers.iter().all(has_old_image)
-    }
-
-    /// The claims for which this start begins an update. It is recorded for the others.
-    async fn updated_by(
-        &self,
-        namespace: &str,
-        start: &ContainerStart,
-        claims: Vec<(String, PathBuf)>,
-    ) -> anyhow::Result<Vec<(String, PathBuf)>> {
-        let mut updated = Vec::new();
-        for (claim, path) in claims {
-            let start = start.clone();
-            if !self
-                .edit(&ObjectKey::new(namespace, &claim), &path, move |history| {
-                    history.admit(&start, Timestamp::now())
-                })
-                .await?
-            {
-                updated.push((claim, path));
-            }
-        }
-        Ok(updated)
-    }
-
-    /// The claim's volume, if that gets snapshots before updates.
-    async fn find(&self, namespace: &str, name: &str) -> anyhow::Result<Option<(Volume, Upload)>> {
-        let claim: PersistentVolumeClaim = self.client.get(Some(namespace), name).await?;
-        let upload = self.upload_for(&claim);
-        let name = claim
-            .spec
-            .and_then(|spec| spec.volume_name)
-            .context("it is not bound")?;
-        let volume = Volume::get(&self.client, &name).await?;
-        Ok(volume
-            .filter(|volume| max_pause(volume).is_some())
-            .zip(Some(upload)))
     }
 
     pub(super) fn upload_for(&self, claim: &PersistentVolumeClaim) -> Upload {
@@ -285,10 +128,12 @@ impl UpdateGuard {
         Upload::Pending
     }
 
-    /// Copies the volumes, and records the update for each. Returns why some have no snapshot. The caller has locked the namespace.
+    /// Copies the volumes, and records the update for each. Returns why some have no snapshot. `pods` include
+    /// all that use the volumes. The caller has locked the namespace.
     pub(super) async fn snapshot(
         &self,
         volumes: Vec<(Volume, Upload)>,
+        pods: Vec<Pod>,
         update: &Update,
         deadline: Instant,
         control: Control,
@@ -296,17 +141,19 @@ impl UpdateGuard {
         let mut sources = Vec::new();
         for (volume, upload) in volumes {
             let update = update.clone();
-            let update = self
-                .edit(&volume.claim, &volume.path, move |history| {
-                    history.complete(&update)
+            let (update, record) = self
+                .edit(&volume.claim, &volume.path, move |record| {
+                    (record.complete(&update), record.pack())
                 })
                 .await?;
             sources.push(CopySource {
                 volume,
                 update,
+                record,
                 upload,
             });
         }
+        TAKEN.lock().insert(update.id.clone(), Instant::now());
         let Some(first) = sources.first().cloned() else {
             return Ok(Vec::new());
         };
@@ -315,7 +162,7 @@ impl UpdateGuard {
             Some(reason) => Err(anyhow::anyhow!("{reason}")),
             None => timeout_at(
                 deadline.into(),
-                self.copy(sources.clone(), deadline, control),
+                self.copy(sources.clone(), pods, deadline, control),
             )
             .await
             .unwrap_or_else(|_| Err(anyhow::anyhow!(TOO_SLOW))),
@@ -344,11 +191,12 @@ impl UpdateGuard {
             if let Some(failure) = &failure
                 && update.kind == UpdateKind::Update
             {
-                warn_unprotected(&self.recorder(), &volume.claim, failure);
+                self.report(UnprotectedUpdate::new(&volume.claim, failure.clone()))
+                    .await;
             }
             failures.extend(failure);
-            self.edit(&volume.claim, &volume.path, move |history| {
-                history.push(update)
+            self.edit(&volume.claim, &volume.path, move |record| {
+                record.push(update)
             })
             .await?;
         }
@@ -376,12 +224,11 @@ impl UpdateGuard {
     async fn copy(
         &self,
         sources: Vec<CopySource>,
+        mut users: Vec<Pod>,
         deadline: Instant,
         control: Control,
     ) -> anyhow::Result<Vec<anyhow::Result<Consistency>>> {
         let volumes = Vec::from_iter(sources.iter().map(|source| source.volume.clone()));
-        let own = ListParams::fields(format!("spec.nodeName={}", self.node));
-        let mut users: Vec<Pod> = self.client.list(None, &own).await?;
         users.retain(|pod| uses_any(pod, &volumes));
 
         let run = CopyRun {
@@ -426,8 +273,4 @@ impl UpdateGuard {
             recorder.record(about, !failures.is_empty(), reason, message.clone());
         }
     }
-}
-
-fn owner_of(pod: &Pod) -> String {
-    workload_of(&serde_json::json!({"kind": "Pod", "metadata": pod.metadata}))
 }

@@ -13,15 +13,17 @@ use sampan_types::backup::UNPROTECTED;
 use tokio::time::{sleep_until, timeout};
 
 use super::TaskRun;
-use super::update::{COPY_TIMEOUT, UpdateGuard, lock_namespace};
+use super::unprotected::UnprotectedUpdate;
+use super::update::{COPY_TIMEOUT, UpdateGuard, last_copy, lock_namespace};
 use crate::task::Outcome;
-use crate::update::client::{ClientStart, StartNotice};
-use crate::update::coordinator::Notify;
-use crate::update::history::{ContainerStart, Update};
+use crate::update::client::{ClientStart, Notify, StartNotice};
+use crate::update::gate::ContainerStart;
+use crate::update::record::Update;
 use crate::update::workload::Images;
 
 /// A node without a server starts its Pods after this long.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
+const UNCONFIRMED: &str = "no server has confirmed a snapshot of the app's other volumes";
 const MAX_REMEMBERED: usize = 64;
 
 /// Whether this process has not announced the start yet. The kubelet repeats one that fails, and each task interrupts a backup.
@@ -64,7 +66,7 @@ impl UpdateGuard {
                 .edit(
                     &ObjectKey::new(&notice.namespace, claim),
                     path,
-                    move |history| history.update_of(&own).cloned(),
+                    move |record| record.update_of(&own).cloned(),
                 )
                 .await?
             {
@@ -78,30 +80,52 @@ impl UpdateGuard {
             return Ok(());
         }
 
-        let warn = || {
-            self.recorder().warning(
-                &*image_use.pod,
-                UNPROTECTED,
-                "no server has confirmed a snapshot of the app's other volumes",
-            )
+        let warn = |message: &str| {
+            self.recorder()
+                .warning(&*image_use.pod, UNPROTECTED, message)
         };
-        match timeout(QUESTION_TIMEOUT, notify(notice.clone())).await {
-            Ok(Ok(true)) if Instant::now() >= deadline => warn(),
+        let is_confirmed = match timeout(QUESTION_TIMEOUT, notify(notice.clone())).await {
+            Ok(Ok(false)) => true,
+            Ok(Ok(true)) if Instant::now() >= deadline => false,
             Ok(Ok(true)) => {
                 notice.wait_seconds =
                     u32::try_from(deadline.saturating_duration_since(Instant::now()).as_secs())?
                         .max(1);
-                if notify(notice).await.is_err() {
-                    warn();
+                let is_confirmed = notify(notice.clone()).await.is_ok();
+                if !is_confirmed {
                     // Another node may still be copying, and would take the new version's writes for earlier ones.
                     sleep_until(deadline.into()).await;
                 }
+                is_confirmed
             }
-            Ok(Err(_)) | Err(_) if notice.update.is_some() => warn(),
-            Ok(Ok(false)) => {}
-// A server before 0.6.0 takes no such snapshots.
-Ok(Err(error)) if error.status().is_some_and(|status| matches!(status.code, 403 | 404)) => {}
-Ok(Err(_)) | Err(_) => self.recorder().warning(&*image_use.pod, UNPROTECTED, "no server responds, so if this Pod is an update, its app's volumes have no snapshot from before it"),
+            Ok(Err(_)) | Err(_) if notice.update.is_some() => false,
+            // A server before 0.6.0 takes no such snapshots.
+            Ok(Err(error))
+                if error
+                    .status()
+                    .is_some_and(|status| matches!(status.code, 403 | 404)) =>
+            {
+                true
+            }
+            Ok(Err(_)) | Err(_) => {
+                warn(
+                    "no server responds, so if this Pod is an update, its app's volumes have no snapshot from before it",
+                );
+                true
+            }
+        };
+        if !is_confirmed {
+            warn(UNCONFIRMED);
+            // A workload that is an app by itself has no other volumes.
+            if let Some((claim, _)) = image_use
+                .claims
+                .first()
+                .filter(|_| is_of_instance(&image_use.pod.metadata))
+            {
+                let claim = ObjectKey::new(&notice.namespace, claim);
+                self.report(UnprotectedUpdate::new(&claim, UNCONFIRMED.to_owned()).unless_off())
+                    .await;
+            }
         }
         Ok(())
     }
@@ -113,9 +137,17 @@ impl TaskRun<'_> {
         names: &[String],
         start: ClientStart,
     ) -> anyhow::Result<Outcome> {
-        let left = Duration::try_from(start.not_after.duration_since(Timestamp::now()))
-            .unwrap_or_default();
-        let deadline = Instant::now() + left.min(COPY_TIMEOUT);
+        let deadline = match (start.wait_millis, self.received) {
+            (Some(millis), Some(received)) => {
+                received + Duration::from_millis(millis).min(COPY_TIMEOUT)
+            }
+            // It has outlasted a restart of this node, so the image may have started.
+            (Some(_), None) => Instant::now(),
+            (None, _) => {
+                let left = Duration::try_from(start.not_after.duration_since(Timestamp::now()));
+                Instant::now() + left.unwrap_or_default().min(COPY_TIMEOUT)
+            }
+        };
         let volumes = self.with_uploads(names).await?;
         let (first, _) = volumes.first().context("no volume")?;
         let _lock = lock_namespace(&first.claim.namespace).await;
@@ -125,8 +157,8 @@ impl TaskRun<'_> {
         for (volume, upload) in volumes {
             let start = start.clone();
             if !guard
-                .edit(&volume.claim, &volume.path, move |history| {
-                    history.admit_client(&start, Timestamp::now())
+                .edit(&volume.claim, &volume.path, move |record| {
+                    record.admit_client(&start, last_copy(record))
                 })
                 .await?
             {
@@ -152,7 +184,13 @@ impl TaskRun<'_> {
         }
         Ok(Outcome {
             unprotected: guard
-                .snapshot(updated, &update, deadline, self.control.clone())
+                .snapshot(
+                    updated,
+                    self.own_pods().await?,
+                    &update,
+                    deadline,
+                    self.control.clone(),
+                )
                 .await?,
             ..Outcome::default()
         })

@@ -14,7 +14,7 @@ use crate::repository::blocking;
 use crate::repository::control::{Control, Reserve};
 use crate::repository::snapshot::Snapshot;
 use crate::update::copy::{LocalCopy, Upload};
-use crate::update::{history, is_expired};
+use crate::update::is_expired;
 
 const CHECK_INTERVAL: Duration = Duration::from_mins(10);
 /// Most undos come within this time, and then need no download.
@@ -53,7 +53,7 @@ impl Worker {
             }
         }
         let agent_dir = self.settings.agent_dir();
-        blocking(move || Ok(history::remove_orphans(&agent_dir)?)).await?;
+        blocking(move || Ok(super::record_file::remove_orphans(&agent_dir)?)).await?;
         Ok(!copies.is_empty())
     }
 
@@ -126,6 +126,7 @@ impl Worker {
             control: control.clone(),
             is_background: true,
             revision: 0,
+            received: None,
         };
         await_own_identity(&run.client).await;
         let restic = run.restic().await?;

@@ -13,7 +13,7 @@ use crate::plan::users::other_writers;
 use crate::plan::{apps, restore, runs};
 use crate::schedule::Frequency;
 use crate::task::Captured;
-use crate::update::history::UpdateKind;
+use crate::update::record::UpdateKind;
 use crate::{Volume, claim_name};
 
 /// The arguments of an app's restore.
@@ -309,7 +309,7 @@ impl Operator {
     /// When the volume last got a snapshot before an update. A node that is down or older fails the restore, or takes none.
     pub(super) async fn last_update(&self, volume: &Volume) -> Option<Timestamp> {
         crate::update::max_pause(volume)?;
-        let updates = self.image_history(volume).await.ok()?.updates;
+        let updates = self.image_record(volume).await.ok()?.updates;
         let last = updates
             .into_iter()
             .rfind(|update| update.kind == UpdateKind::Update && update.failure.is_none())?;

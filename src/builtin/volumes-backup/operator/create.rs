@@ -47,7 +47,7 @@ impl Origin {
                 capacity: entry.capacity.clone(),
                 is_retained: false,
             },
-            Source::Empty(_) => return None,
+            Source::BeforeUpdate(_) | Source::Empty(_) => return None,
         };
         if let Some(spec) = released.and_then(|volume| volume.spec) {
             let capacity = spec.capacity.and_then(|mut all| all.remove("storage"));

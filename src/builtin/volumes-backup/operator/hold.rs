@@ -134,17 +134,30 @@ impl Hold {
 impl Operator {
     /// What an interrupted command left for one of these claims, which are of one namespace; or else nothing.
     pub(super) async fn resume(&self, claims: &[ObjectKey]) -> anyhow::Result<Hold> {
-        let mut hold = self.resume_any(claims).await?;
-        let is_undone = std::mem::take(&mut hold.record.is_undone);
-        if hold.record.undo.take().is_some() && !is_undone {
+        let mut hold = self.find_hold(claims).await?;
+        let has_undo = hold.record.undo.is_some() && !hold.record.is_undone;
+        if has_undo {
             // It cannot be finished if its node has died.
             self.ask("An undo of this claim was interrupted. Unless you run it again, the images may not fit the data. Give it up?".to_owned()).await?;
         }
+        self.take_over(&mut hold).await?;
+        hold.record.undo = None;
+        hold.record.is_undone = false;
         Ok(hold)
     }
 
-    /// Like [`Self::resume`], but keeps the plan of an undo.
-    pub(super) async fn resume_any(&self, claims: &[ObjectKey]) -> anyhow::Result<Hold> {
+    /// Makes this command the owner of a hold that [`Self::find_hold`] has found, if any.
+    pub(super) async fn take_over(&self, hold: &mut Hold) -> anyhow::Result<()> {
+        if !hold.exists() {
+            return Ok(());
+        }
+        self.console.note("continuing an interrupted command");
+        self.save(hold).await?;
+        self.replace_volumes(hold).await
+    }
+
+    /// Like [`Self::resume`], but only reads.
+    pub(super) async fn find_hold(&self, claims: &[ObjectKey]) -> anyhow::Result<Hold> {
         for config in self
             .client
             .list::<ConfigMap>(Some(NAMESPACE), &ListParams::labels(keys::VOLUME_HOLD))
@@ -157,7 +170,7 @@ impl Operator {
                     .get(KEY)
                     .map_or("{}", String::as_str),
             )?;
-            let mut hold = Hold {
+            let hold = Hold {
                 metadata: config.metadata,
                 record,
             };
@@ -166,9 +179,6 @@ impl Operator {
                     [FORMAT, UNDO_FORMAT, OTHERS_FORMAT].contains(&hold.record.format),
                     "a newer version of Sampan has begun a command on this claim; finish it with that version"
                 );
-                self.console.note("continuing an interrupted command");
-                self.save(&mut hold).await?;
-                self.replace_volumes(&mut hold).await?;
                 return Ok(hold);
             }
         }

@@ -9,7 +9,7 @@ use sampan_client::{ObjectKey, Recorder};
 use super::Operator;
 use crate::Volume;
 use crate::task::Action;
-use crate::update::history::{ImageHistory, Update, UpdateKind};
+use crate::update::record::{ImageRecord, Update, UpdateKind};
 use crate::update::{has_opted_out, max_pause, warn_unprotected};
 
 /// A node gives up after a minute, unless another command's task comes first.
@@ -53,11 +53,11 @@ impl Operator {
         let volume = self.volume_of(key).await?;
         max_pause(&volume).context("snapshots before updates are off; `sampan backup setup --before-updates=true` turns them on")?;
         // This shows that its node is up, and new enough.
-        self.image_history(&volume).await?;
+        self.image_record(&volume).await?;
         Ok(Some(volume))
     }
 
-    pub(super) async fn image_history(&self, volume: &Volume) -> anyhow::Result<ImageHistory> {
+    pub(super) async fn image_record(&self, volume: &Volume) -> anyhow::Result<ImageRecord> {
         let action = Action::ListUpdates {
             volume: volume.name.clone(),
         };
@@ -82,7 +82,7 @@ impl Operator {
     pub async fn protection(&self, volumes: &[Volume], id: &str) -> Protection {
         let mut weakest = Protection::Whole;
         for volume in volumes {
-            let history = self.image_history(volume).await.unwrap_or_default();
+            let history = self.image_record(volume).await.unwrap_or_default();
             let found = history.updates.iter().find(|update| update.id == id);
             weakest = weakest.max(match found {
                 None => Protection::Unknown,

@@ -16,7 +16,7 @@ use crate::{Volume, annotate};
 
 /// The data that is ready to take the volumes' place.
 #[derive(Default)]
-struct Prepared<'a> {
+pub(super) struct Prepared<'a> {
     /// Volumes that get another ReplicatedVolume.
     filled: Vec<(&'a Volume, ReplicatedVolume, RestoredVolume)>,
     /// Volumes whose directory is exchanged, each with the node on which that happens.
@@ -40,14 +40,6 @@ impl Operator {
         let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
         let dead = self.dead_nodes(plan).await?;
         self.check_can_hold(&volumes).await?;
-        // The download of a killed command would hold up the search for other users.
-        for volume in volumes
-            .iter()
-            .filter(|volume| !dead.contains(&volume.node) && !volume.awaits_recovery())
-        {
-            self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
-                .await?;
-        }
         let (mut others, _) = self.describe_other_users(&volumes).await?;
         for (volume, source) in plan.iter().filter(|(volume, _)| {
             selection.is_newest() && !volume.awaits_recovery() && self.app.get().is_none()
@@ -74,16 +66,9 @@ impl Operator {
             selection.options()
         );
 
-        // A static volume's download goes into the volume, where no Pod may tamper with it.
-        let stops_first = volumes.iter().any(|volume| volume.is_static);
-        if stops_first {
-            self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
-        }
-        let prepared = self.prepare(plan).await?;
-        if !stops_first {
-            self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
-        }
-
+        let prepared = self
+            .stop_and_prepare(&mut hold, plan, &command, &dead)
+            .await?;
         let placed = self.exchange(&mut hold, prepared).await?;
         self.start_pods(hold).await?;
         for (_, source) in plan {
@@ -92,8 +77,41 @@ impl Operator {
         Ok(placed)
     }
 
+    /// Stops the Pods and fetches the data, but leaves the present data as it is. `command` continues after an interruption.
+    pub(super) async fn stop_and_prepare<'a>(
+        &self,
+        hold: &mut Hold,
+        plan: &'a [(Volume, Source)],
+        command: &str,
+        dead: &[String],
+    ) -> anyhow::Result<Prepared<'a>> {
+        let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
+        // The download of a killed command would hold up this one.
+        for volume in volumes
+            .iter()
+            .filter(|volume| !dead.contains(&volume.node) && !volume.awaits_recovery())
+        {
+            self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
+                .await?;
+        }
+
+        // A static volume's download goes into the volume, where no Pod may tamper with it.
+        let stops_first = volumes.iter().any(|volume| volume.is_static);
+        if stops_first {
+            self.stop_pods(hold, &volumes, command, dead).await?;
+        }
+        let prepared = self.prepare(plan).await?;
+        if !stops_first {
+            self.stop_pods(hold, &volumes, command, dead).await?;
+        }
+        Ok(prepared)
+    }
+
     /// The dead nodes that the restore can do without. Fails if it needs one.
-    async fn dead_nodes(&self, plan: &[(Volume, Source)]) -> anyhow::Result<Vec<String>> {
+    pub(super) async fn dead_nodes(
+        &self,
+        plan: &[(Volume, Source)],
+    ) -> anyhow::Result<Vec<String>> {
         let mut dead = Vec::new();
         for (volume, source) in plan {
             let Volume { node, claim, .. } = volume;
@@ -155,7 +173,7 @@ impl Operator {
     }
 
     /// No Pod runs.
-    async fn exchange(
+    pub(super) async fn exchange(
         &self,
         hold: &mut Hold,
         prepared: Prepared<'_>,

@@ -204,14 +204,19 @@ impl Operator {
 
     /// Otherwise the loss of the node would bring back the state that the restore has just undone.
     pub async fn snapshot_restored(&self, restored: &[RestoredVolume]) {
-        if let Err(error) = self.back_up_restored(restored).await {
+        if let Err(error) = self.back_up_exchanged(restored, true).await {
             self.console.note(&format!(
                 "warning: the restored data has no new snapshot yet: {error:#}"
             ));
         }
     }
 
-    async fn back_up_restored(&self, restored: &[RestoredVolume]) -> anyhow::Result<()> {
+    /// With `is_chosen`, the data counts as the newest from now on. An undo chooses nothing among the snapshots.
+    pub(super) async fn back_up_exchanged(
+        &self,
+        restored: &[RestoredVolume],
+        is_chosen: bool,
+    ) -> anyhow::Result<()> {
         let mut volumes = self.volumes().await?;
         volumes.retain(|(volume, frequency)| {
             *frequency != Frequency::Never
@@ -223,7 +228,9 @@ impl Operator {
         self.console
             .note("the data is restored; taking a new snapshot of it");
         let claims = Vec::from_iter(volumes.into_iter().map(|(volume, _)| volume.claim));
-        let (_, errors) = self.back_up_as_newest(&claims).await?;
+        let (_, errors) = self
+            .back_up_with(&claims, if is_chosen { &claims } else { &[] })
+            .await?;
         anyhow::ensure!(errors.is_empty(), errors.join("; "));
         Ok(())
     }

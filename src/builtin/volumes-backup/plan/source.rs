@@ -24,6 +24,8 @@ use crate::{Volume, claim_name};
 pub(crate) enum Source {
     Snapshot(Snapshot, Extent),
     Trash(TrashedVolume),
+    /// The copy from before the update of this ID, on the volume's node or else in the repository.
+    BeforeUpdate(String),
     /// For this claim, which has no copy.
     Empty(String),
 }
@@ -80,6 +82,10 @@ impl Source {
                 trashed: entry.volume.clone(),
                 is_dry_run: true,
             },
+            Self::BeforeUpdate(id) => Action::FetchUpdate {
+                destination,
+                update: id.clone(),
+            },
             Self::Empty(_) => return None,
         })
     }
@@ -97,6 +103,7 @@ impl Source {
                 path: path.clone(),
             },
             Self::Snapshot(snapshot, _) => Action::Install {
+                record: snapshot.record_for(&destination.volume).map(Box::new),
                 destination,
                 snapshot_id: snapshot.id.clone(),
                 position: Some(snapshot.directory_position()),
@@ -105,6 +112,10 @@ impl Source {
                 destination,
                 trashed: entry.volume.clone(),
                 is_dry_run: false,
+            },
+            Self::BeforeUpdate(id) => Action::InstallUpdate {
+                destination,
+                update: id.clone(),
             },
             Self::Empty(_) => Action::InstallEmpty { destination },
         }
@@ -260,7 +271,7 @@ impl Copies {
                 unclaimed.map_or(DataCopy::Trashed(entry), DataCopy::Unclaimed)
             }
             // It has no place in the history, so every copy is its rival.
-            Source::Empty(_) => DataCopy::Replica("", Lag::Unknown),
+            Source::BeforeUpdate(_) | Source::Empty(_) => DataCopy::Replica("", Lag::Unknown),
         };
         self.rivals(&claim_name(claim), chosen)
     }

@@ -250,6 +250,7 @@ impl World {
                 self.reached.insert("from the trash");
                 self.content[&entry.volume]
             }
+            Source::BeforeUpdate(_) => unreachable!("only an undo chooses it"),
             Source::Empty(_) => {
                 self.reached.insert("moved empty");
                 0

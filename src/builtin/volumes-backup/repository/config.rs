@@ -92,6 +92,15 @@ impl Config {
         job.status(self.value(job.name()))
     }
 
+    /// Has the leader back up the cluster now.
+    pub(crate) async fn request_backup(client: &Client) -> Result<(), sampan_client::Error> {
+        Self::write(
+            client,
+            serde_json::json!({BACKUP_REQUEST: crate::task::random_id()}),
+        )
+        .await
+    }
+
     /// Sets or removes keys, and leaves the others.
     pub(crate) async fn write(client: &Client, data: serde_json::Value) -> Result<(), Error> {
         let mut empty = ConfigMap::default();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Patch};
 use sampan_config::Settings;
@@ -18,6 +18,8 @@ use serde_json::json;
 
 use super::config::{Config, VOLUMES};
 use super::{NAMESPACE, unless_forbidden};
+use crate::update::restored;
+use crate::workloads;
 
 const SEPARATOR: char = '/';
 const NAME_LENGTH: usize = 8;
@@ -78,6 +80,9 @@ pub(crate) async fn branch_if_restored(client: &Client, settings: &Settings) -> 
         return Ok(());
     }
 
+    record_workloads(client)
+        .await
+        .context("cannot record the restored workloads")?;
     let system: Namespace = client.get(None, NAMESPACE).await?;
     let name = format!("{:0NAME_LENGTH$x}", rand::random::<u32>());
     let branches = match annotation(&system.metadata, BACKUP_BRANCH) {
@@ -97,6 +102,24 @@ pub(crate) async fn branch_if_restored(client: &Client, settings: &Settings) -> 
         "the restored cluster has started a branch of backups"
     );
     Ok(std::fs::remove_file(marker)?)
+}
+
+/// Records the workloads as they were restored, so that none starts unasked on data that a newer image has written.
+async fn record_workloads(client: &Client) -> Result<(), sampan_client::Error> {
+    let generations = restored::generations(&workloads::list(client, "").await?);
+    if generations.is_empty() {
+        return Ok(());
+    }
+    let mut config = ConfigMap {
+        data: Some(generations),
+        ..ConfigMap::default()
+    };
+    config.metadata.namespace = Some(NAMESPACE.to_owned());
+    config.metadata.name = Some(restored::CONFIG_MAP.to_owned());
+    match client.create(&config).await {
+        Err(error) if error.is_already_exists() => client.update(&config).await.map(drop),
+        created => created.map(drop),
+    }
 }
 
 /// Keeps a server that has just been restored from writing under the lineage of its backup.

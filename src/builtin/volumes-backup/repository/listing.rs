@@ -2,13 +2,15 @@
 //!
 //! restic only warns of a snapshot that it cannot load, and up to version 0.16 also of a listing that fails altogether.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 
 use super::restic::{Call, Restic};
 use super::snapshot::{CLUSTER, ResticSnapshot, Snapshot};
 use crate::plan::unreadable::UnreadableSnapshots;
+use crate::update::record::Update;
 
 const LIST: [&str; 3] = ["snapshots", "--json", "--no-lock"];
 const SHORT_ID_LENGTH: usize = 8;
@@ -23,6 +25,28 @@ pub struct Listing {
 }
 
 impl Listing {
+    /// Gives each snapshot the updates that its volume has had on the same branch of the cluster.
+    fn link_updates(&mut self) {
+        let origin = |snapshot: &Snapshot| {
+            [&snapshot.cluster, &snapshot.volume, &snapshot.static_uid].map(String::clone)
+        };
+        let mut updates = BTreeMap::<_, Vec<Update>>::new();
+        for copy in &self.before_updates {
+            updates
+                .entry(origin(copy))
+                .or_default()
+                .extend(copy.update_with_copy());
+        }
+        let updates = BTreeMap::from_iter(
+            updates
+                .into_iter()
+                .map(|(origin, all)| (origin, Arc::from(all))),
+        );
+        for snapshot in self.snapshots.iter_mut().chain(&mut self.before_updates) {
+            snapshot.uploaded_updates = updates.get(&origin(snapshot)).cloned().unwrap_or_default();
+        }
+    }
+
     /// What the owner has to know if only the readable snapshots are used.
     pub fn warning(&self) -> Option<String> {
         Some(self.unreadable.check_all().err()?.to_string())
@@ -132,11 +156,13 @@ impl Restic {
         let missing = ids.iter().filter(|id| !loaded.contains(id));
         let mut unreadable = UnreadableSnapshots::from_iter(output.skipped_snapshots);
         unreadable.extend(missing.map(|id| id[..SHORT_ID_LENGTH].to_owned()));
-        Ok(Listing {
+        let mut listing = Listing {
             before_updates: Snapshot::before_updates(&stored, &mut unreadable),
             snapshots: Snapshot::of_restic(&stored, &mut unreadable),
             unreadable,
-        })
+        };
+        listing.link_updates();
+        Ok(listing)
     }
 }
 

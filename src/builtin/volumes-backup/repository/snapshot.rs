@@ -1,6 +1,7 @@
 //! restic snapshots. Sampan's metadata is stored in their host name and tags.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use k8s_openapi::jiff::Timestamp;
 use sampan_types::backup::{Consistency, NewerSnapshot, Position};
@@ -12,7 +13,7 @@ use super::tag::{self, Tags};
 use super::{lineage, receipt};
 use crate::plan::unreadable::{SnapshotOrigin, UnreadableSnapshots};
 use crate::plan::{dating, history};
-use crate::update::history::Update;
+use crate::update::record::{ImageRecord, Update, UpdateKind};
 
 /// On all of our regular snapshots. The snapshots of other programs are neither read nor forgotten.
 pub(crate) const OURS: &str = "sampan";
@@ -26,6 +27,9 @@ const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
 const TRACKED_TAG: &str = "tracked";
 /// Its value is the [`Update`] as JSON.
 const UPDATE_TAG: &str = "update";
+/// Its value is the packed [`ImageRecord`].
+const RECORD_TAG: &str = "record";
+const MAX_LATER_UPDATES: usize = 6;
 /// The host of the cluster's backups. A volume's is `NAMESPACE/CLAIM`.
 pub const CLUSTER: &str = "cluster";
 
@@ -123,6 +127,12 @@ pub struct Snapshot {
     /// The update that it precedes.
     #[serde(skip)]
     pub update: Option<Box<Update>>,
+    /// The packed record of its data. Empty before version 0.7.
+    #[serde(skip)]
+    pub packed_record: String,
+    /// The updates of its volume whose copies the repository has, in the order of their uploads.
+    #[serde(skip)]
+    pub uploaded_updates: Arc<[Update]>,
 }
 
 #[derive(Clone, Deserialize)]
@@ -173,6 +183,7 @@ impl Snapshot {
             ("cluster", &self.cluster),
             ("static", &self.static_uid),
             ("behind", &self.behind),
+            (RECORD_TAG, &self.packed_record),
         ]
         .into_iter()
         .filter(|(_, id)| !id.is_empty());
@@ -289,6 +300,8 @@ impl Snapshot {
                 is_misdated: false,
                 is_before_update: owner == BEFORE_UPDATE,
                 update: serde_json::from_str(&text(UPDATE_TAG)).ok(),
+                packed_record: text(RECORD_TAG),
+                uploaded_updates: Arc::default(),
             });
         }
         all
@@ -322,6 +335,31 @@ impl Snapshot {
             sequence: self.order.sequence,
             behind: self.behind.clone(),
         }
+    }
+
+    /// The update that it precedes, with what this copy is worth.
+    pub(crate) fn update_with_copy(&self) -> Option<Update> {
+        Some(Update {
+            is_live: self.consistency == Consistency::Live,
+            ..*self.update.clone()?
+        })
+    }
+
+    /// The record that the volume of this name gets with its data. The copies of another volume are of no use to that.
+    pub(crate) fn record_for(&self, volume: &str) -> Option<ImageRecord> {
+        let mut record = ImageRecord::unpack(&self.packed_record)?;
+        if volume != self.volume {
+            record.updates.clear();
+            return Some(record);
+        }
+        // An undo is followed by a snapshot of its own.
+        let is_later = |update: &&Update| {
+            update.time >= self.time && record.updates.iter().all(|known| known.id != update.id)
+        };
+        let later = self.uploaded_updates.iter().filter(is_later);
+        let later = later.take_while(|update| update.kind != UpdateKind::PendingUndo);
+        record.later = later.take(MAX_LATER_UPDATES).cloned().collect();
+        Some(record)
     }
 
     /// Whether it is known to have been taken by `at`. Times are shown in seconds, so all of that second counts.

@@ -1,7 +1,9 @@
 //! Decides whether a container's start is an update for the other volumes of its app, such as its database's. Pure.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use sampan_api::json::Json as _;
 use sampan_kubelet::updates::RunKind;
@@ -10,8 +12,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ContainerImage;
-use super::history::{ContainerStart, Update};
-use super::workload::{self, Images, is_top};
+use super::gate::ContainerStart;
+use super::record::Update;
+use super::workload::{self, Images, has_claim, is_top};
+
+const MAX_PEERS: usize = 64;
+
+/// How a node reaches a server with a [`StartNotice`]. The response says whether the container has something to wait for.
+pub type Notify = Arc<
+    dyn Fn(StartNotice) -> BoxFuture<'static, Result<bool, sampan_client::Error>> + Send + Sync,
+>;
 
 /// What a node tells a server before it starts a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -27,6 +37,18 @@ pub struct StartNotice {
     pub(crate) previous: Option<ContainerImage>,
     /// How long the node waits. With 0, it only asks whether there is anything to wait for.
     pub(crate) wait_seconds: u32,
+    /// Set instead of `container` to ask whether an image may start on newer data. A server before 0.7.0 then finds no reason to wait.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) left_behind: Option<LeftBehind>,
+}
+
+/// A container whose image is one that its data has left behind.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct LeftBehind {
+    pub(crate) container: String,
+    /// A server has had this Pod wait before.
+    pub(crate) has_waited: bool,
 }
 
 /// A new image in a workload that does not mount the volume.
@@ -44,13 +66,24 @@ pub struct ClientStart {
     pub(crate) may_be_retry: bool,
     /// Another container has the new version already, so it is too late for a copy.
     pub(crate) has_run: bool,
-    /// When the Pod was created. One that is older than the last update does not retry that.
+    /// When the Pod was created, for nodes before 0.7.0.
     pub(crate) created: Timestamp,
-    /// The image may start at this time, so a later copy is not from before it.
+    /// When the image may start, for nodes before 0.7.0.
     pub(crate) not_after: Timestamp,
+    /// The image may start after this time, so a later copy is not from before it. Servers before 0.7.0 send none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) wait_millis: Option<u64>,
+    /// The UIDs of the other Pods of its revision.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) peers: BTreeSet<String>,
 }
 
 impl ClientStart {
+    /// Whether a Pod that has begun or joined this update still exists. Then this start is of the same rollout, and no retry.
+    pub(crate) fn is_beside(&self, update: &Update) -> bool {
+        self.peers.iter().any(|peer| update.has_pod(peer))
+    }
+
     pub(crate) fn container_start(&self) -> ContainerStart {
         ContainerStart {
             key: self.key.clone(),
@@ -134,6 +167,10 @@ pub(crate) fn plan<'a>(
         previous,
         pod: pod.text("metadata.uid").to_owned(),
         may_be_retry,
+        peers: alike()
+            .take(MAX_PEERS)
+            .map(|peer| peer.text("metadata.uid").to_owned())
+            .collect(),
         ..ClientStart::default()
     };
     Some((start, claims))
@@ -282,13 +319,6 @@ pub(crate) fn tag_state(name: &str, updates: &[&Update], objects: &[Value]) -> T
         None if own().filter(|object| is_top(object)).any(is_accounted_for) => TagState::Unchanged,
         None => TagState::Unknown,
     }
-}
-
-/// Whether a Pod or a workload has a volume whose history records its images.
-fn has_claim(object: &Value) -> bool {
-    let mut volumes = workload::pod_spec(object).list("volumes").iter();
-    !object.list("spec.volumeClaimTemplates").is_empty()
-        || volumes.any(|volume| volume["persistentVolumeClaim"].is_object())
 }
 
 #[cfg(test)]

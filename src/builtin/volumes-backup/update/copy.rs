@@ -14,7 +14,7 @@ use sampan_types::backup::Consistency;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
-use super::history::Update;
+use super::record::Update;
 use crate::freezer::{Frozen, PodCgroup, Writers};
 use crate::local_storage::trash::Trash;
 use crate::repository::control::{Control, Reserve};
@@ -55,6 +55,9 @@ pub struct LocalCopy {
     images: Vec<String>,
     /// Version 0.5 recorded none.
     update: Option<Box<Update>>,
+    /// The packed record of the data. Versions before 0.7 stored none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    record: String,
     pub upload: Upload,
 }
 
@@ -72,6 +75,7 @@ impl LocalCopy {
         let storage = agent_dir.with_file_name("storage").canonicalize();
         for copy in &mut copies {
             copy.snapshot.update.clone_from(&copy.update);
+            copy.snapshot.packed_record.clone_from(&copy.record);
             // The data directory may have moved, with the copies in it.
             let name = copy.directory.file_name().unwrap_or_default();
             let moved = storage
@@ -150,6 +154,8 @@ impl LocalCopy {
 pub(crate) struct CopySource {
     pub(crate) volume: Volume,
     pub(crate) update: Update,
+    /// The packed record from before the update.
+    pub(crate) record: String,
     pub(crate) upload: Upload,
 }
 
@@ -234,6 +240,7 @@ impl CopyRun {
         let CopySource {
             volume,
             update,
+            record,
             upload,
         } = source;
         let agent_dir = self.settings.agent_dir();
@@ -264,6 +271,7 @@ impl CopyRun {
             snapshot: capture::describe(volume, &stage, common),
             images: update.before.values().map(|image| image.pinned()).collect(),
             update: Some(Box::new(update.clone())),
+            record: record.clone(),
             upload: *upload,
         };
         copy.save(&agent_dir)?;

@@ -4,13 +4,16 @@ use sampan_kubelet::updates::RunKind::{self, Adopted, First, Restart};
 use sampan_util::disk;
 use serde_json::json;
 
-use super::history::{Attempt, ContainerStart, ImageHistory, Update};
-use super::undo::{ClaimHistory, UndoError, UndoPlan, UndoSubject, UpdateChoice};
+use super::gate::{ContainerStart, LastCopy};
+use super::record::{Attempt, ImageRecord, Update};
+use super::undo::{ClaimRecord, UndoError, UndoPlan, UndoSubject, UpdateChoice};
 use super::workload::Images;
 use super::*;
 
 const APP: &str = "Deployment/web/app";
 const INIT: &str = "Deployment/web/migrate";
+/// The tag `record` of a snapshot, after one update.
+const PACKED: &str = "rU_NCsIwDH6XnCdrCyr07NGjJ8VDRlMtdltZO0VG3910Q7x4EiGH5Eu-n0xg-6HFBFpVEDBdQQNU4Fq8UAQ9wY6C758tdal-UFNjCAXtsCW-ZKQcG27jFdV6o1ExYByT0wdUkDOr92YRH4PBVNRP08KVltGb60q_LHlObrZQQm1XQnIdhNBzHeEtVtwb4g_ol6jyS1Q5R0WbaPjv9xadH0vObvSeWXHv7jxZ9JHyOb8A";
 
 /// A version of the moving tag `web`.
 fn image(version: u32) -> ContainerImage {
@@ -22,14 +25,21 @@ fn image(version: u32) -> ContainerImage {
 }
 
 /// Starts a container as a node does, and returns whether it waited for a snapshot.
-fn start(history: &mut ImageHistory, key: &str, version: u32, pod: &str, run: RunKind) -> bool {
+fn start(history: &mut ImageRecord, key: &str, version: u32, pod: &str, run: RunKind) -> bool {
     let start = ContainerStart {
         key: key.into(),
         image: image(version),
         pod: pod.into(),
         run,
     };
-    if history.admit(&start, Timestamp::now()) {
+    let is_fresh =
+        |last: &Update| Timestamp::now().duration_since(last.time) < SignedDuration::from_mins(10);
+    let last_copy = if history.updates.last().is_some_and(is_fresh) {
+        LastCopy::Fresh
+    } else {
+        LastCopy::Older
+    };
+    if history.admit(&start, last_copy) {
         return false;
     }
     let update = Update {
@@ -40,8 +50,8 @@ fn start(history: &mut ImageHistory, key: &str, version: u32, pod: &str, run: Ru
     true
 }
 
-fn after(versions: &[u32]) -> ImageHistory {
-    let mut history = ImageHistory::default();
+fn after(versions: &[u32]) -> ImageRecord {
+    let mut history = ImageRecord::default();
     for (pod, version) in versions.iter().enumerate() {
         start(&mut history, APP, *version, &pod.to_string(), First);
     }
@@ -49,18 +59,18 @@ fn after(versions: &[u32]) -> ImageHistory {
 }
 
 fn plan(
-    histories: &[&ImageHistory],
+    histories: &[&ImageRecord],
     live: &str,
     choice: UpdateChoice,
 ) -> Result<Option<UndoPlan>, UndoError> {
     let claims = histories
         .iter()
         .enumerate()
-        .map(|(index, history)| ClaimHistory {
+        .map(|(index, history)| ClaimRecord {
             claim: index.to_string(),
             has_opted_out: false,
             is_shared: false,
-            history: (*history).clone(),
+            record: (*history).clone(),
         });
     let live = Images::from([(APP.to_owned(), ContainerImage::named(live))]);
     undo::plan(
@@ -73,7 +83,7 @@ fn plan(
 
 #[test]
 fn only_the_first_container_of_an_update_waits() {
-    let mut history = ImageHistory::default();
+    let mut history = ImageRecord::default();
     for (what, key, version, pod, run, waits) in [
         ("a Pod from before the upgrade", APP, 1, "a", Adopted, false),
         ("the same digest", APP, 1, "b", First, false),
@@ -116,9 +126,8 @@ fn an_undo_looks_past_a_rollback_of_the_images_alone() {
 
 #[test]
 fn an_undo_refuses_without_that_updates_snapshot() {
-    let refusal = |history: &ImageHistory, live: &str| {
-        plan(&[history], live, UpdateChoice::Last).unwrap_err()
-    };
+    let refusal =
+        |history: &ImageRecord, live: &str| plan(&[history], live, UpdateChoice::Last).unwrap_err();
     assert_eq!(refusal(&after(&[1]), "web"), UndoError::NoUpdate);
     let mut history = after(&[1, 2, 3]);
     assert!(matches!(
@@ -231,7 +240,7 @@ fn the_records_of_format_1_are_read() {
         "updates":[{"id":"1f","kind":"update","time":"2027-01-01T00:00:00Z","pod":"b","failure":null,"isLive":true,
         "before":{"Deployment/web/app":{"name":"web","id":"sha256:a1","digest":"sha256:1"}},
         "after":{"Deployment/web/app":{"name":"web","id":"sha256:a2","digest":"sha256:2"}}}]}"#;
-    let read: ImageHistory = disk::parse_record("history", text, history::FORMAT).unwrap();
+    let read: ImageRecord = disk::parse_record("history", text, released::FORMAT).unwrap();
     assert_eq!(json!(read), text.parse::<serde_json::Value>().unwrap());
     assert_eq!(read.updates[0].versions(), "from web (1) to web (2)");
 
@@ -317,13 +326,13 @@ fn a_reported_image_is_checked() {
 #[test]
 fn another_version_under_the_name_of_an_update_is_no_retry() {
     let named = |name| Images::from([(APP.to_owned(), ContainerImage::named(name))]);
-    let mut history = ImageHistory::default();
+    let mut history = ImageRecord::default();
     history.push(Update::new(named("web:old"), named("web")));
     assert!(!start(&mut history, APP, 2, "a", First));
     assert!(start(&mut history, APP, 3, "b", First));
 }
 
-fn chosen(history: &ImageHistory, choice: UpdateChoice) -> Update {
+fn chosen(history: &ImageRecord, choice: UpdateChoice) -> Update {
     plan(&[history], "web", choice).unwrap().unwrap().updates["0"].clone()
 }
 
@@ -383,24 +392,124 @@ fn a_new_machine_learns_only_the_updates_that_the_cluster_has_had() {
             ContainerImage::named(&image(version).pinned()),
         )]
         .into();
-        history.recover(uploaded.clone(), &live);
+        history.add_uploaded(uploaded.clone(), &live);
         assert_eq!(history.updates, uploaded[..version as usize - 1]);
     }
 }
 
 #[test]
-fn a_retried_hook_gets_a_snapshot_and_a_late_one_is_the_default() {
-    for (hours, expected) in [(1, 0), (48, 1)] {
+fn a_retried_hook_gets_a_snapshot_and_after_a_day_the_owner_chooses() {
+    for hours in [1, 48] {
         let mut history = after(&[1]);
         assert!(start(&mut history, "Job/hook/app", 2, "first", First));
         history.updates[0].time -= SignedDuration::from_hours(hours);
         assert!(start(&mut history, "Job/hook/app", 2, "second", First));
         assert!(!start(&mut history, APP, 2, "app", First));
+        if hours < 24 {
+            assert_eq!(chosen(&history, UpdateChoice::Last), history.updates[0]);
+        } else {
+            let refusal = plan(&[&history], "web", UpdateChoice::Last);
+            assert!(
+                matches!(refusal, Err(UndoError::OldCopy { .. })),
+                "{refusal:?}"
+            );
+        }
+        for step in &history.updates {
+            assert_eq!(
+                chosen(&history, UpdateChoice::Named(step.id.clone())),
+                *step
+            );
+        }
+    }
+}
+
+/// Lets the last copy become too old to serve another start.
+fn let_an_hour_pass(history: &mut ImageRecord) {
+    for update in &mut history.updates {
+        update.time -= SignedDuration::from_hours(1);
+    }
+}
+
+#[test]
+fn no_sidecar_and_no_later_step_displaces_the_clean_copy() {
+    const SIDECAR: &str = "Deployment/proxy/sidecar";
+    let mut history = after(&[1]);
+    start(&mut history, SIDECAR, 7, "0", First);
+    assert!(start(&mut history, "Job/migrate/app", 2, "job", First));
+    let clean = history.updates[0].id.clone();
+    for (key, version) in [(SIDECAR, 8), (APP, 2)] {
+        let_an_hour_pass(&mut history);
+        assert!(start(&mut history, key, version, key, First));
+    }
+    assert_eq!(chosen(&history, UpdateChoice::Last).id, clean);
+}
+
+#[test]
+fn a_rollback_in_steps_is_no_update() {
+    const WORKER: &str = "Deployment/worker/app";
+    let mut history = after(&[1]);
+    start(&mut history, WORKER, 1, "0", First);
+    for (pod, (key, version)) in [(APP, 2), (WORKER, 2), (APP, 1), (WORKER, 1)]
+        .into_iter()
+        .enumerate()
+    {
+        let_an_hour_pass(&mut history);
+        assert!(start(
+            &mut history,
+            key,
+            version,
+            &format!("pod-{pod}"),
+            First
+        ));
+    }
+    assert_eq!(chosen(&history, UpdateChoice::Last), history.updates[0]);
+}
+
+#[test]
+fn a_wrong_clock_does_not_choose_among_volumes() {
+    let mut behind = after(&[1, 2]);
+    behind.updates[0].time += SignedDuration::from_hours(40 * 24);
+    let ahead = after(&[2, 3]);
+    let plan = plan(&[&behind, &ahead], "web", UpdateChoice::Last)
+        .unwrap()
+        .unwrap();
+    assert_eq!(Vec::from_iter(plan.updates.values()), [&ahead.updates[0]]);
+}
+
+#[test]
+fn an_interrupted_undo_serves_only_the_same_request() {
+    let history = after(&[1, 2]);
+    let undo = plan(&[&history], "web", UpdateChoice::Last)
+        .unwrap()
+        .unwrap();
+    let of_0_6 = UndoPlan {
+        choice: None,
+        ..undo.clone()
+    };
+    for interrupted in [undo, of_0_6] {
+        assert!(interrupted.serves(&UpdateChoice::Last));
+        assert!(interrupted.serves(&UpdateChoice::Named(history.updates[0].id.clone())));
+        assert!(!interrupted.serves(&UpdateChoice::Redo));
+        assert!(!interrupted.serves(&UpdateChoice::Named("other".into())));
         assert_eq!(
-            chosen(&history, UpdateChoice::Last),
-            history.updates[expected]
+            interrupted.summary(),
+            "The earlier images and data are back."
         );
     }
+}
+
+#[test]
+fn a_packed_record_of_format_2_is_read_and_stays_small() {
+    let record = ImageRecord::unpack(PACKED).unwrap();
+    assert_eq!(record.images, app(2));
+    assert_eq!(record.updates[0].versions(), "from web (1) to web (2)");
+
+    let long = after(&Vec::from_iter(1..20));
+    let packed = long.pack();
+    assert!(packed.len() < 1024, "{packed}");
+    assert_eq!(ImageRecord::unpack(&packed).unwrap().updates, long.updates);
+    assert_eq!(ImageRecord::unpack(&packed[..40]), None);
+    assert_eq!(ImageRecord::default().pack(), "");
 }
 
 #[test]
@@ -427,11 +536,11 @@ fn a_shared_claim_stays_and_a_joint_update_of_it_is_not_halved() {
     const WORKER: &str = "Deployment/worker/app";
     let live =
         Images::from([APP, WORKER].map(|key| (key.to_owned(), ContainerImage::named("web"))));
-    let undo = |history: &ImageHistory| {
-        let claim = ClaimHistory {
+    let undo = |history: &ImageRecord| {
+        let claim = ClaimRecord {
             is_shared: true,
-            history: history.clone(),
-            ..ClaimHistory::default()
+            record: history.clone(),
+            ..ClaimRecord::default()
         };
         undo::plan(
             &[claim],
@@ -456,15 +565,15 @@ fn a_shared_claim_stays_and_a_joint_update_of_it_is_not_halved() {
 
 #[test]
 fn an_update_of_a_client_copies_its_database_once_and_is_undone_with_it() {
-    let mut database = ImageHistory::default();
+    let mut database = ImageRecord::default();
     let named = ContainerImage::named("postgres:17");
     database.images.insert("StatefulSet/db/db".into(), named);
     let web = after(&[1, 2]);
-    let undo_app = |database: &ImageHistory| {
-        let claims = [("web", &web), ("db", database)].map(|(claim, history)| ClaimHistory {
+    let undo_app = |database: &ImageRecord| {
+        let claims = [("web", &web), ("db", database)].map(|(claim, history)| ClaimRecord {
             claim: claim.into(),
-            history: history.clone(),
-            ..ClaimHistory::default()
+            record: history.clone(),
+            ..ClaimRecord::default()
         });
         let subject = UndoSubject::App(
             sampan_types::app::App::of(&json!({})),
@@ -483,18 +592,19 @@ fn an_update_of_a_client_copies_its_database_once_and_is_undone_with_it() {
         pod: "1".into(),
         ..Default::default()
     };
-    assert!(!database.admit_client(&start, Timestamp::now()));
+    assert!(!database.admit_client(&start, LastCopy::Fresh));
     database.push(database.complete(&web.updates[0]));
     let plan = undo_app(&database).unwrap().unwrap();
     assert_eq!(Vec::from_iter(plan.updates.keys()), ["db", "web"]);
     assert_eq!(Vec::from_iter(plan.images.keys()), [APP]);
 
     start.pod = "second replica".into();
-    assert!(database.admit_client(&start, Timestamp::now()));
+    assert!(database.admit_client(&start, LastCopy::Fresh));
     start.may_be_retry = true;
-    assert!(database.admit_client(&start, Timestamp::now()));
-    start.created = Timestamp::MAX;
-    assert!(!database.admit_client(&start, Timestamp::now()));
+    start.peers = ["1".to_owned()].into();
+    assert!(database.admit_client(&start, LastCopy::Fresh));
+    start.peers.clear();
+    assert!(!database.admit_client(&start, LastCopy::Fresh));
 }
 
 #[test]
@@ -533,11 +643,11 @@ fn a_new_init_container_is_an_update_and_a_copy_after_it_is_too_late() {
 #[test]
 fn a_projects_volume_without_a_record_needs_a_decision() {
     let mut claims =
-        [("web", after(&[1, 2])), ("db", ImageHistory::default())].map(|(claim, history)| {
-            ClaimHistory {
+        [("web", after(&[1, 2])), ("db", ImageRecord::default())].map(|(claim, history)| {
+            ClaimRecord {
                 claim: claim.into(),
-                history,
-                ..ClaimHistory::default()
+                record: history,
+                ..ClaimRecord::default()
             }
         });
     let plan = undo::plan(

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::jiff::SignedDuration;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_types::app::App;
 use sampan_types::keys::BACKUP_BEFORE_UPDATES;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ContainerImage;
-use super::history::{Attempt, ImageHistory, Update, UpdateKind, runs};
+use super::record::{Attempt, ImageRecord, Update, UpdateKind, runs};
 use super::workload::{self, Images};
 
-/// The replicas of a StatefulSet get one update within this time.
-const ROLLOUT_WINDOW: SignedDuration = SignedDuration::from_hours(24);
+/// If the steps of one update are further apart, as on the replicas of a StatefulSet, the owner has to name the copy. So no undo
+/// goes back for weeks by default. This is all that dates decide.
+const MAX_UNNAMED_SPAN: SignedDuration = SignedDuration::from_hours(24);
 const UNRECORDED: &str = "its node has recorded none";
 
 /// Whose update is undone, within a namespace.
@@ -27,7 +28,8 @@ pub enum UndoSubject {
     App(App, BTreeSet<String>),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub enum UpdateChoice {
     Last,
     /// The last undo.
@@ -36,32 +38,10 @@ pub enum UpdateChoice {
     Named(String),
 }
 
-impl UpdateChoice {
-    /// The command's last line.
-    pub fn summary(&self, plan: &UndoPlan) -> String {
-        let what = if plan.updates.is_empty() {
-            "images"
-        } else {
-            "images and data"
-        };
-        let mut summary = match self {
-            Self::Redo => format!("The {what} from before the undo are back."),
-            Self::Last | Self::Named(_) => format!("The earlier {what} are back."),
-        };
-        for claim in &plan.shared {
-            summary += &format!(" The shared claim {claim} was left as it is.");
-        }
-        for claim in &plan.left_out {
-            summary += &format!(" Claim {claim} stays as the update left it.");
-        }
-        summary
-    }
-}
-
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UndoError {
     #[error(
-        "there is no update to undo: no snapshot was taken before one. To go back to a backup, run `sampan app restore`"
+        "there is no update to undo: this data records no snapshot from before one. `sampan app snapshots` lists all, and `sampan app restore` returns to a backup"
     )]
     NoUpdate,
     #[error("no update with a snapshot has the ID {0:?}; without --before, the command lists them")]
@@ -92,16 +72,88 @@ pub enum UndoError {
         "the snapshot of claim {0} is live, so its files may not fit together. Add `--include {0}` to use it, or `--exclude {0}` to leave its data as it is now"
     )]
     LiveCopy(String),
+    #[error(
+        "the new version first ran at {began:.0}, over a day before the update's last step. --before {first:.8} returns to before it had run, and --before {last:.8} to before that step"
+    )]
+    OldCopy {
+        began: Timestamp,
+        first: String,
+        last: String,
+    },
+    #[error(
+        "claim {claim} got this update over a day apart from the others; --before {id:.8} takes it back all the same, and `--exclude {claim}` leaves it"
+    )]
+    FarApart { claim: String, id: String },
+    #[error(
+        "{workload} may have got a newer image under the same tag, which has no snapshot; --before {id:.8} returns to {time:.0}, before the last recorded update"
+    )]
+    MovedTag {
+        workload: String,
+        id: String,
+        time: Timestamp,
+    },
+    #[error(
+        "the last update of {workload} has no snapshot; --before {id:.8} returns to {time:.0}, before an earlier update"
+    )]
+    LaterUpdate {
+        workload: String,
+        id: String,
+        time: Timestamp,
+    },
+    #[error("that undo left claim {0} out; to take it back now, add --before")]
+    LeftOutBefore(String),
+    #[error(
+        "node {node} is not ready, and its Pod {pod} may still write. Start the node, or once it is off for certain, run `sampan kubectl delete pod {pod} -n {namespace} --force`"
+    )]
+    DeadNode {
+        node: String,
+        pod: String,
+        namespace: String,
+    },
+    #[error("a node reports a malformed image for {0}")]
+    MalformedImage(String),
+    #[error(
+        "a node reports that {key} ran {image}, but no revision names that repository; if it is right, run `{command}`"
+    )]
+    ForeignImage {
+        key: String,
+        image: String,
+        command: String,
+    },
+    #[error(
+        "that snapshot is from before an update of {workload}, which would keep its new image; use `sampan app undo {app}`"
+    )]
+    OfOtherWorkload { workload: String, app: String },
+    #[error("{0} would repeat the update; first revert the image there")]
+    ForeignOwner(String),
+    #[error("{0} is paused; first run `kubectl rollout resume`")]
+    Paused(String),
+    #[error(
+        "nothing was changed: --exclude {0:?} names no workload or volume of this undo; see `sampan app list`"
+    )]
+    UnknownExclusion(String),
+    #[error("there is no {name} in namespace {namespace}")]
+    NoSubject { name: String, namespace: String },
+    #[error(
+        "{0} writes to no volume, and so has no snapshot; `helm rollback` or `kubectl rollout undo` brings back its images"
+    )]
+    AppWithoutVolume(String),
+    #[error(
+        "{0} has no claim, and so no snapshot; `kubectl rollout undo` brings back its images, and `sampan app undo` also the data of its app"
+    )]
+    WorkloadWithoutClaim(String),
+    #[error("{0} is a Compose service; run `sampan compose undo` in its project's directory")]
+    ComposeService(String),
 }
 
 /// What is known of one of the subject's claims.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ClaimHistory {
+pub(crate) struct ClaimRecord {
     pub(crate) claim: String,
     pub(crate) has_opted_out: bool,
     /// Another app can write to it, and the owner has not named it.
     pub(crate) is_shared: bool,
-    pub(crate) history: ImageHistory,
+    pub(crate) record: ImageRecord,
 }
 
 /// A container's way back.
@@ -173,13 +225,68 @@ pub struct UndoPlan {
     /// The app's other claims that stay as the update left them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) left_out: BTreeSet<String>,
+    /// What the owner has asked for. Versions before 0.7 stored none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) choice: Option<UpdateChoice>,
 }
 
 impl UndoPlan {
+    /// The ID by which `--before` names it.
+    pub(crate) fn id(&self) -> &str {
+        self.updates.values().next().map_or("", |update| &update.id)
+    }
+
+    fn is_redo(&self) -> bool {
+        match &self.choice {
+            Some(choice) => *choice == UpdateChoice::Redo,
+            None => self
+                .updates
+                .values()
+                .any(|update| update.kind == UpdateKind::Undo),
+        }
+    }
+
+    /// Whether a command with this choice has nothing left to do after it.
+    pub(crate) fn serves(&self, choice: &UpdateChoice) -> bool {
+        match choice {
+            UpdateChoice::Last => !self.is_redo(),
+            UpdateChoice::Redo => self.is_redo(),
+            UpdateChoice::Named(id) => self
+                .updates
+                .values()
+                .any(|update| update.id.starts_with(id)),
+        }
+    }
+
+    /// What it has done, for the command's last line.
+    pub(crate) fn summary(&self) -> String {
+        let what = if self.updates.is_empty() {
+            "images"
+        } else {
+            "images and data"
+        };
+        let mut summary = if self.is_redo() {
+            format!("The {what} from before the undo are back.")
+        } else {
+            format!("The earlier {what} are back.")
+        };
+        for claim in &self.shared {
+            summary += &format!(" The shared claim {claim} was left as it is.");
+        }
+        for claim in &self.left_out {
+            summary += &format!(" Claim {claim} stays as the update left it.");
+        }
+        summary
+    }
+
+    pub(crate) fn reverts_workload(&self, name: &str) -> bool {
+        self.images.keys().any(|key| workload::of_key(key) == name)
+    }
+
     /// Fails if one of the `written` claims would keep the new version's data without the owner's decision.
     pub(crate) fn check_covers(
         &self,
-        claims: &[ClaimHistory],
+        claims: &[ClaimRecord],
         written: &BTreeSet<String>,
     ) -> Result<(), UndoError> {
         let is_update = self
@@ -220,7 +327,7 @@ impl UndoSubject {
 }
 
 /// The subject's updates on one volume, the newest first. A rollback has left the data of the update before it.
-pub(crate) fn candidates<'a>(history: &'a ImageHistory, subject: &UndoSubject) -> Vec<&'a Update> {
+pub(crate) fn candidates<'a>(record: &'a ImageRecord, subject: &UndoSubject) -> Vec<&'a Update> {
     // A Job may have run the migration before the workload got its image.
     let concerns = |update: &Update| {
         let mut own = update.before.iter().filter(|(key, _)| subject.has(key));
@@ -232,7 +339,7 @@ pub(crate) fn candidates<'a>(history: &'a ImageHistory, subject: &UndoSubject) -
                     .any(|(key, new)| workload::runs_once(key) && new.shares_repository(old))
             })
     };
-    let all = history.updates.iter().rev();
+    let all = record.updates.iter().rev();
     all.filter(|update| {
         matches!(update.kind, UpdateKind::Update | UpdateKind::Undo) && concerns(update)
     })
@@ -240,9 +347,9 @@ pub(crate) fn candidates<'a>(history: &'a ImageHistory, subject: &UndoSubject) -
 }
 
 /// Whether an undo has returned to the version of the last update before it.
-pub(crate) fn is_redo(undo: &Update, claims: &[ClaimHistory], subject: &UndoSubject) -> bool {
+pub(crate) fn is_redo(undo: &Update, claims: &[ClaimRecord], subject: &UndoSubject) -> bool {
     let mut updates = claims.iter().filter_map(|claim| {
-        candidates(&claim.history, subject)
+        candidates(&claim.record, subject)
             .into_iter()
             .skip_while(|update| update.id != undo.id)
             .find(|update| update.kind == UpdateKind::Update)
@@ -259,14 +366,14 @@ pub(crate) fn is_redo(undo: &Update, claims: &[ClaimHistory], subject: &UndoSubj
 
 /// `live` are the images that the namespace's workloads name now. `None` if the last update is undone already.
 pub(crate) fn plan(
-    claims: &[ClaimHistory],
+    claims: &[ClaimRecord],
     live: &Images,
     subject: &UndoSubject,
     choice: &UpdateChoice,
 ) -> Result<Option<UndoPlan>, UndoError> {
     let covered = claims.iter().filter(|claim| !claim.has_opted_out);
     let chosen = covered.filter_map(|claim| {
-        candidates(&claim.history, subject)
+        candidates(&claim.record, subject)
             .into_iter()
             .find(|update| match choice {
                 UpdateChoice::Named(id) => update.id.starts_with(id),
@@ -274,9 +381,15 @@ pub(crate) fn plan(
             })
             .map(|update| (claim, update))
     });
-    // The history of a shared claim also has the changes of other apps.
+    // The record of a shared claim also has the changes of other apps.
     let (_, lead) = chosen
-        .max_by_key(|(claim, update)| (!claim.is_shared, update.time))
+        .max_by_key(|(claim, update)| {
+            (
+                !claim.is_shared,
+                !is_superseded(update, claims, subject),
+                update.time,
+            )
+        })
         .ok_or_else(|| match choice {
             UpdateChoice::Named(id) => UndoError::UnknownUpdate(id.clone()),
             UpdateChoice::Last | UpdateChoice::Redo => UndoError::NoUpdate,
@@ -291,7 +404,7 @@ pub(crate) fn plan(
     }
 
     // Decided once, so that all volumes return to one instant.
-    let records = claims.iter().flat_map(|claim| &claim.history.updates);
+    let records = claims.iter().flat_map(|claim| &claim.record.updates);
     let first_step = records
         .filter(|update| update.id == lead.id && *choice == UpdateChoice::Last)
         .find_map(|update| match &update.attempt {
@@ -300,20 +413,23 @@ pub(crate) fn plan(
         });
 
     let is_app = matches!(subject, UndoSubject::App(..));
-    let mut plan = UndoPlan::default();
+    let mut plan = UndoPlan {
+        choice: Some(choice.clone()),
+        ..UndoPlan::default()
+    };
     let mut updated_on_shared = Vec::new();
-    for ClaimHistory {
+    for ClaimRecord {
         claim,
-        history,
+        record,
         is_shared,
         ..
     } in claims.iter().filter(|claim| !claim.has_opted_out)
     {
-        let update = counterpart(&candidates(history, subject), lead);
+        let update = counterpart(&candidates(record, subject), lead);
         if *is_shared {
             let images = update
                 .into_iter()
-                .flat_map(|update| reverts(update, &history.images, live));
+                .flat_map(|update| reverts(update, &record.images, live));
             for (key, revert) in images.filter(|(key, _)| subject.has(key)) {
                 plan.images.entry(key).or_insert(revert);
             }
@@ -337,13 +453,13 @@ pub(crate) fn plan(
                 .changes()
                 .filter(|(key, _)| lead.before.contains_key(*key));
             if (is_app && lead.kind == UpdateKind::Update)
-                || changes.any(|(key, image)| runs(&history.images, key, image))
+                || changes.any(|(key, image)| runs(&record.images, key, image))
             {
                 return Err(missing(UNRECORDED));
             }
             continue;
         };
-        let first = history
+        let first = record
             .updates
             .iter()
             .find(|first| Some(&first.id) == first_step);
@@ -353,11 +469,29 @@ pub(crate) fn plan(
                 "the new version had already run; --before {later:.8} returns to a later snapshot"
             )));
         }
-        let update = first.unwrap_or(update);
+        let last = update;
+        let update = first.unwrap_or(last);
         if let Some(reason) = &update.failure {
             return Err(missing(reason));
         }
-        plan.images.extend(reverts(update, &history.images, live));
+        let is_far = |one: &Update, other: &Update| {
+            !matches!(choice, UpdateChoice::Named(_))
+                && one.time.duration_since(other.time).abs() > MAX_UNNAMED_SPAN
+        };
+        if is_far(update, last) {
+            return Err(UndoError::OldCopy {
+                began: update.time,
+                first: update.id.clone(),
+                last: last.id.clone(),
+            });
+        }
+        if last.id != lead.id && is_far(last, lead) {
+            return Err(UndoError::FarApart {
+                claim: claim.clone(),
+                id: lead.id.clone(),
+            });
+        }
+        plan.images.extend(reverts(update, &record.images, live));
         plan.updates.insert(claim.clone(), update.clone());
     }
 
@@ -379,7 +513,7 @@ pub(crate) fn plan(
 }
 
 /// Whether a manifest that has `name` may mean this version.
-pub(super) fn is_named(image: &ContainerImage, name: &str) -> bool {
+pub(crate) fn is_named(image: &ContainerImage, name: &str) -> bool {
     image.is_same(&ContainerImage::named(name)) || image.id == name
 }
 
@@ -407,12 +541,29 @@ fn check_is_last(lead: &Update, live: &Images, subject: &UndoSubject) -> Result<
     Ok(())
 }
 
+/// Whether some volume has had a later update than this one: after it, or from its version on.
+fn is_superseded(update: &Update, claims: &[ClaimRecord], subject: &UndoSubject) -> bool {
+    claims.iter().any(|claim| {
+        let all = candidates(&claim.record, subject);
+        let goes_on = |newest: &&Update| {
+            newest.changes().any(|(key, _)| {
+                update.changes_container(key)
+                    && newest
+                        .before
+                        .get(key)
+                        .is_some_and(|old| runs(&update.after, key, old))
+            })
+        };
+        all.iter().skip(1).any(|earlier| earlier.id == update.id)
+            || all.first().is_some_and(goes_on)
+    })
+}
+
 /// The same update on another volume: taken together with it, or when the rollout reached that replica.
 fn counterpart<'a>(updates: &[&'a Update], lead: &Update) -> Option<&'a Update> {
     let together = updates.iter().find(|update| update.id == lead.id);
     let in_turn = updates.first().filter(|update| {
         update.kind == lead.kind
-            && update.time.duration_since(lead.time).abs() < ROLLOUT_WINDOW
             && update.changes().any(|(key, image)| {
                 runs(&lead.after, key, image) && !runs(&lead.before, key, image)
             })

@@ -10,6 +10,16 @@ use serde_json::Value;
 
 use super::ContainerImage;
 
+/// The kinds of workloads, each before those that it makes.
+pub(crate) const KINDS: [&str; 7] = [
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "CronJob",
+    "ReplicaSet",
+    "Job",
+    "Pod",
+];
 pub(crate) const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 const MAX_NAME_BYTES: usize = 253;
 
@@ -82,6 +92,13 @@ pub fn set_images(object: &mut Value, choose: impl Fn(&str, &str) -> Option<Stri
 
 pub(crate) fn uses_claim(object: &Value, claim: &str) -> bool {
     !volumes_with_claim(object, claim).is_empty()
+}
+
+/// Whether a Pod or a workload has a volume that records its images.
+pub(crate) fn has_claim(object: &Value) -> bool {
+    let mut volumes = pod_spec(object).list("volumes").iter();
+    !object.list("spec.volumeClaimTemplates").is_empty()
+        || volumes.any(|volume| volume["persistentVolumeClaim"].is_object())
 }
 
 /// The names of the volumes by which a Pod or workload can mount a claim.

@@ -47,6 +47,7 @@ impl Session {
     ) -> Result<()> {
         self.apply_addresses(plan, changes).await?;
         let began = Instant::now();
+        let is_update = update.is_some();
         let mut started: Vec<StartedWorkload<'_>> = Vec::new();
         loop {
             let observation = self.observe(plan).await?;
@@ -91,6 +92,9 @@ impl Session {
                         self.abandon_update(marker, present).await;
                     }
                     let is_changed = applied?;
+                    if is_update && is_changed {
+                        self.operator.request_cluster_backup().await;
+                    }
                     started.push(StartedWorkload {
                         workload,
                         is_changed,

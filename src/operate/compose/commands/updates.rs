@@ -5,9 +5,11 @@ use sampan_client::ObjectKey;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::operator::{AppContents, Protection, RestoreRequest, UndoRequest};
+use sampan_volumes_backup::operator::{
+    AppContents, ConfirmedUndo, Protection, RestoreRequest, UndoRequest,
+};
 use sampan_volumes_backup::update::ContainerImage;
-use sampan_volumes_backup::update::history::Update;
+use sampan_volumes_backup::update::record::Update;
 use sampan_volumes_backup::update::undo::UndoPlan;
 use sampan_volumes_backup::update::workload::{self, Images};
 use serde_json::Value;
@@ -353,15 +355,33 @@ CommandError::Undo(format!("{error:#}{advice}").into()) })?;
         project: Option<&Project>,
         request: UndoRequest,
     ) -> Result<Vec<String>> {
-        let record = self.confirmed_record(project).await?;
+        self.confirmed_record(project).await?;
         self.withdraw_interrupted_update().await?;
-        let confirmed = self.operator.confirm_undo(&request).await;
-        let Some(confirmed) = confirmed.map_err(|error| CommandError::Undo(error.into()))? else {
-            return Ok(vec![
-                "If a service is stopped, `sampan compose start` starts it.".to_owned(),
-            ]);
-        };
+        loop {
+            let confirmed = self.operator.confirm_undo(&request).await;
+            let Some(confirmed) = confirmed.map_err(|error| CommandError::Undo(error.into()))?
+            else {
+                return Ok(vec![
+                    "If a service is stopped, `sampan compose start` starts it.".to_owned(),
+                ]);
+            };
+            let summary = confirmed.summary.clone();
+            let is_last = !confirmed.precedes_request;
+            self.execute_undo(project, &request, confirmed).await?;
+            if is_last {
+                return Ok(vec![summary]);
+            }
+            self.note(&summary);
+        }
+    }
 
+    async fn execute_undo(
+        &self,
+        project: Option<&Project>,
+        request: &UndoRequest,
+        confirmed: ConfirmedUndo,
+    ) -> Result<()> {
+        let record = self.record().await?;
         let mut live = self.workloads().await?;
         let images = self.record_undo(&record, &live, &confirmed.plan).await?;
         // After an interruption, nothing tells which services the undo itself has stopped.
@@ -369,8 +389,7 @@ CommandError::Undo(format!("{error:#}{advice}").into()) })?;
         live.retain(|workload| {
             !starts_all && !is_stopped(workload) && workload.holds("Complete").is_none()
         });
-        let summary = request.choice.summary(&confirmed.plan);
-        let restored = self.operator.undo(&request, confirmed).await;
+        let restored = self.operator.undo(request, confirmed).await;
         let restored = restored.map_err(|error| CommandError::Undo(error.into()))?;
         self.remember_images(&images).await?;
 
@@ -387,8 +406,7 @@ CommandError::Undo(format!("{error:#}{advice}").into()) })?;
             started = self.start_services(project, &options).await;
         }
         self.operator.back_up_undone(&restored).await;
-        started.map_err(after_exchange)?;
-        Ok(vec![summary])
+        started.map_err(after_exchange)
     }
 
     /// Comes first, since a line counts only while its earlier image runs. Returns the project's images after the undo.

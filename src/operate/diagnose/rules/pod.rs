@@ -74,6 +74,7 @@ pub(super) const ALIVE: &[Rule] = &[
     (Layer::Config, impossible_limit),
     (Layer::Node, sandbox),
     (Layer::Config, container::configuration),
+    (Layer::Image, super::update::older_than_data),
     (Layer::Image, container::image),
     (Layer::Container, container::cannot_start),
     (Layer::Container, container::out_of_memory),

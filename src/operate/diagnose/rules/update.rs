@@ -1,9 +1,9 @@
 //! An app that breaks soon after an update. Its node has recorded both versions in an event, which lasts for an hour.
 
-use sampan_types::app::{App, AppKind};
-use sampan_types::backup::{PROTECTED, UNPROTECTED};
+use sampan_types::app::{App, AppKind, workload_of};
+use sampan_types::backup::{OLDER_THAN_DATA, PROTECTED, UNPROTECTED};
 use sampan_types::keys;
-use sampan_util::text::is_unprintable;
+use sampan_util::text::{is_unprintable, shell_word};
 use serde_json::Value;
 
 use crate::json::{Json, event_time};
@@ -31,6 +31,52 @@ pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {
             .keyed(format!("backup/update/{}", claim.namespace()))
             .warning()
     }))
+}
+
+/// A container that waits because the restore of the cluster has brought back an image that is older than its data.
+pub(super) fn older_than_data(_: &Reader<'_>, pod: &Value) -> Outcome {
+    let mut statuses = pod
+        .list("status.initContainerStatuses")
+        .iter()
+        .chain(pod.list("status.containerStatuses"));
+    let Some(status) =
+        statuses.find(|status| status.text("state.waiting.reason") == OLDER_THAN_DATA)
+    else {
+        return Ok(None);
+    };
+    let mut containers = pod
+        .list("spec.initContainers")
+        .iter()
+        .chain(pod.list("spec.containers"));
+    let image = containers.find(|container| container["name"] == status["name"]);
+    let image = shell_word(image.map_or("", |container| container.text("image")));
+
+    let workload = format!(
+        "{} -n {}",
+        shell_word(&workload_of(pod).to_lowercase()),
+        pod.namespace()
+    );
+    let app = App::of(pod);
+    let update = match app.kind {
+        AppKind::ComposeProject => "run `sampan compose up` with the newer image",
+        // Its controller replaces no Pod that has never been ready.
+        _ if workload.starts_with("statefulset/") => {
+            "set the newer image again and delete this Pod"
+        }
+        _ => "set the newer image again",
+    };
+    let cause = format!(
+        "{} waits: {}. To go on, {update}; or return to the data from before the update with `sampan app undo {}`; or start it as it is with `sampan kubectl annotate {workload} {}={image}`",
+        workload_of(pod),
+        status.text("state.waiting.message"),
+        app.arguments(),
+        keys::START_ON_NEWER_DATA,
+    );
+    Ok(Some(Finding::new(
+        Layer::Image,
+        cause,
+        format!("sampan app undo {}", app.arguments()),
+    )))
 }
 
 /// Adds the update to a problem whose cause lies in `app`, and the undo if that has its snapshot.

@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::Waiter;
 use sampan_types::backup::{ClusterJob, NAME};
-use serde_json::json;
 
+use crate::Volume;
 use crate::operator::{Operator, RestoredVolume};
 use crate::repository::NAMESPACE;
 use crate::repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST};
-use crate::task;
 
 const TIMEOUT: Duration = Duration::from_mins(2);
 
@@ -30,7 +29,31 @@ impl Operator {
         if let Err(error) = self.back_up_cluster().await {
             self.console.note(&format!("warning: the cluster's last backup still has the undone images, so run `sampan backup`: {error}"));
         }
-        self.snapshot_restored(restored).await;
+        if let Err(error) = self.back_up_exchanged(restored, false).await {
+            self.console.note(&format!(
+                "warning: the restored data has no new snapshot yet: {error:#}"
+            ));
+        }
+    }
+
+    /// Takes the backups that an interrupted undo of these volumes has left out.
+    pub(super) async fn back_up_if_undone(&self, volumes: Vec<Volume>) -> anyhow::Result<()> {
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        self.back_up_undone(&[]).await;
+        let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
+        for error in self.back_up(&claims).await?.1 {
+            self.console.note(&format!("warning: {error}"));
+        }
+        Ok(())
+    }
+
+    /// After an update, because a restore of the cluster would otherwise bring back the old images. A failure is a warning.
+    pub async fn request_cluster_backup(&self) {
+        if let Err(error) = Config::request_backup(&self.client).await {
+            self.console.note(&format!("warning: the cluster's last backup has the old images, so run `sampan backup`: {error}"));
+        }
     }
 
     /// The leader takes the backup, since this command may run on another machine.
@@ -38,7 +61,7 @@ impl Operator {
         if Config::load(&self.client).await?.policy().is_none() {
             return Ok(());
         }
-        Config::write(&self.client, json!({BACKUP_REQUEST: task::random_id()})).await?;
+        Config::request_backup(&self.client).await?;
 
         let began = Instant::now();
         let mut changes = Waiter::of::<ConfigMap>(&self.client, Some(NAMESPACE), Some(NAME));

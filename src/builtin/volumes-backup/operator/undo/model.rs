@@ -5,12 +5,13 @@
 //! `plan::order::model` has the accidents of machines and clocks.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
+use sampan_types::app::App;
 use sampan_types::keys;
 use serde_json::json;
 
@@ -19,7 +20,8 @@ use super::*;
 use crate::overlap::Overlap;
 use crate::plan::users::{ClusterObjects, VolumeUser, other_writers};
 use crate::update::ContainerImage;
-use crate::update::history::ImageHistory;
+use crate::update::record::ImageRecord;
+use crate::update::undo::{self, ClaimRecord, UpdateChoice};
 use crate::update::workload::Images;
 
 const SEEDS: u64 = 60;
@@ -55,7 +57,7 @@ struct Project {
     app: App,
     volumes: Vec<(Volume, Vec<VolumeUser>)>,
     /// Its volumes are always copied together, so their histories are equal.
-    history: ImageHistory,
+    history: ImageRecord,
     /// By the ID of their update.
     snapshots: BTreeMap<String, Disk>,
     backup: Disk,
@@ -132,7 +134,7 @@ fn draw_projects(random: &mut StdRng, flaw: Option<Flaw>) -> Vec<Project> {
         .map(|(workload, own)| Project {
             app: App::of(workload),
             volumes: own.iter().map(with_users).collect(),
-            history: ImageHistory::default(),
+            history: ImageRecord::default(),
             snapshots: BTreeMap::new(),
             backup: Disk::new(),
             version: 0,
@@ -200,11 +202,11 @@ impl Project {
             command: String::new(),
         };
         let sharing = Sharing::new(&request, &[], self.volumes.clone()).unwrap();
-        let claims = ["data", "media"].map(|claim| ClaimHistory {
+        let claims = ["data", "media"].map(|claim| ClaimRecord {
             claim: claim.into(),
             has_opted_out: false,
             is_shared: sharing.is_shared(claim) && self.flaw != Some(Flaw::UndoIgnoresOthers),
-            history: self.history.clone(),
+            record: self.history.clone(),
         });
         let plan = undo::plan(
             &claims,

@@ -5,25 +5,25 @@ use std::collections::BTreeSet;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_types::app::workload_of;
 use sampan_util::text::is_unprintable;
-use serde_json::Value;
 
 use super::UndoRequest;
-use super::sharing::Sharing;
+use super::decision::UndoFacts;
 use crate::operator::AppContents;
-use crate::update::history::{Attempt, UpdateKind};
-use crate::update::undo::{ClaimHistory, UndoPlan, UndoSubject, UpdateChoice, candidates, is_redo};
+use crate::update::ContainerImage;
+use crate::update::record::{Attempt, UpdateKind};
+use crate::update::undo::{ClaimRecord, UndoPlan, UndoSubject, UpdateChoice, candidates, is_redo};
 use crate::update::workload::{self, is_top};
 
 /// A line for each change that `--before` can name, the newest first, except those that are `planned`.
 pub(super) fn choices(
-    claims: &[ClaimHistory],
+    claims: &[ClaimRecord],
     subject: &UndoSubject,
     planned: Option<&UndoPlan>,
 ) -> Vec<String> {
     let mut lines = BTreeSet::new();
     for update in claims
         .iter()
-        .flat_map(|claim| candidates(&claim.history, subject))
+        .flat_map(|claim| candidates(&claim.record, subject))
     {
         let mut planned = planned.iter().flat_map(|plan| plan.updates.values());
         if update.failure.is_some() || planned.any(|chosen| chosen.id == update.id) {
@@ -49,19 +49,19 @@ pub(super) fn choices(
     lines.into_iter().rev().map(|(_, line)| line).collect()
 }
 
-pub(super) fn render(
-    request: &UndoRequest,
-    plan: &UndoPlan,
-    claims: &[ClaimHistory],
-    objects: &[Value],
-    sharing: &Sharing,
-    app: Option<&AppContents>,
-) -> String {
+pub(super) fn render(request: &UndoRequest, plan: &UndoPlan, facts: &UndoFacts) -> String {
+    let UndoFacts {
+        records: claims,
+        objects,
+        sharing,
+        ..
+    } = facts;
+    let app = facts.app.as_ref();
     let mut lines = vec!["This stops the containers, and brings back:".to_owned()];
     for (key, revert) in &plan.images {
         lines.push(format!(
             "  {key}: {}, in place of {}",
-            revert.reference(),
+            ContainerImage::named(&revert.reference()),
             revert.from
         ));
     }
@@ -71,7 +71,7 @@ pub(super) fn render(
         _ => format!("claim {claim}"),
     };
     let mut notes = BTreeSet::new();
-    for ClaimHistory { claim, .. } in claims.iter().filter(|claim| !claim.is_shared) {
+    for ClaimRecord { claim, .. } in claims.iter().filter(|claim| !claim.is_shared) {
         let Some(update) = plan.updates.get(claim) else {
             notes.insert(format!("The data of {} stays as it is.", name_of(claim)));
             continue;
@@ -134,7 +134,7 @@ pub(super) fn render(
                     "{name} is pinned to that version, and no longer pulls it at each start."
                 ));
             }
-        } else if plan.images.keys().all(|key| workload::of_key(key) != name) {
+        } else if !plan.reverts_workload(&name) {
             let used = plan
                 .updates
                 .keys()

@@ -22,6 +22,7 @@ pub(super) struct UnknownVolume {
 }
 
 /// The other apps on each claim of an undo.
+#[derive(Default)]
 pub(super) struct Sharing(BTreeMap<String, OtherUsers>);
 
 struct OtherUsers {

@@ -1,33 +1,23 @@
 //! Gives workloads their earlier images, and ends the Pods that have the new ones.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
-use sampan_api::Target;
+use k8s_openapi::api::core::v1::Node;
 use sampan_api::json::Json as _;
-use sampan_api::registry::KindLocation;
 use sampan_client::{DeleteOptions, ListParams, Patch, Propagation};
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::backup::PROTECTED;
-use sampan_util::text::one_line;
+use sampan_util::text::bounded;
 use serde_json::{Value, json};
 
-use crate::operator::{Operator, UndoRequest};
-use crate::update::client;
-use crate::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
-use crate::update::workload::{self, is_top};
+use crate::operator::Operator;
+use crate::update::undo::{UndoError, UndoPlan, UndoSubject};
+use crate::update::workload::{self, KINDS, is_top};
+use crate::workloads::{self, target};
 
-/// Each before the kinds that it makes.
-const KINDS: [&str; 7] = [
-    "Deployment",
-    "StatefulSet",
-    "DaemonSet",
-    "CronJob",
-    "ReplicaSet",
-    "Job",
-    "Pod",
-];
 const MANAGER: &str = "sampan-undo";
+const MAX_OWNER_BYTES: usize = 320;
 const TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -36,7 +26,7 @@ pub(super) fn prepare(
     plan: &mut UndoPlan,
     subject: &UndoSubject,
     objects: &[Value],
-) -> anyhow::Result<()> {
+) -> Result<(), UndoError> {
     // The plan comes from a node's report, which must not reach workloads that have nothing to do with its volumes.
     for object in objects
         .iter()
@@ -55,15 +45,16 @@ pub(super) fn prepare(
             plan.images
                 .retain(|key, _| workload::of_key(key) != workload_of(object));
             let app = App::of(object);
-            anyhow::ensure!(
-                !had_images
-                    || !plan.images.is_empty()
-                    || app.kind != AppKind::Instance
-                    || !matches!(subject, UndoSubject::Claim(_)),
-                "nothing was changed: that snapshot is from before an update of {}, which would keep its new image; use `sampan app undo {}`",
-                workload_of(object),
-                app.arguments()
-            );
+            if had_images
+                && plan.images.is_empty()
+                && app.kind == AppKind::Instance
+                && matches!(subject, UndoSubject::Claim(_))
+            {
+                return Err(UndoError::OfOtherWorkload {
+                    workload: workload_of(object),
+                    app: app.arguments(),
+                });
+            }
         }
     }
 
@@ -71,25 +62,47 @@ pub(super) fn prepare(
         if !plan.revert(&mut object) {
             continue;
         }
-        let name = workload_of(&object);
-        if let Some(owner) = object.controller() {
-            let kind = owner.text("kind");
-            anyhow::ensure!(
-                KINDS.contains(&kind),
-                "{} {} would repeat the update; first revert the image there",
-                one_line(kind),
-                one_line(owner.text("name"))
-            );
+        if let Some(owner) = object
+            .controller()
+            .filter(|owner| !KINDS.contains(&owner.text("kind")))
+        {
+            let owner = format!("{} {}", owner.text("kind"), owner.text("name"));
+            return Err(UndoError::ForeignOwner(bounded(&owner, MAX_OWNER_BYTES)));
         }
-        anyhow::ensure!(
-            object["spec"]["paused"] != true,
-            "{name} is paused; first run `kubectl rollout resume`"
-        );
+        if object["spec"]["paused"] == true {
+            return Err(UndoError::Paused(workload_of(&object)));
+        }
         if object["kind"] == "Job" && workload::is_of_project(&object) {
             plan.jobs.push(suspended_copy(object));
         }
     }
     Ok(())
+}
+
+/// Fails if a Pod that has to end is on one of the `dead` nodes. It may still write, and its end cannot be confirmed.
+pub(super) fn check_nodes(
+    plan: &UndoPlan,
+    objects: &[Value],
+    dead: &BTreeSet<String>,
+) -> Result<(), UndoError> {
+    let must_end = |pod: &Value| {
+        plan.revert(&mut pod.clone())
+            || plan
+                .updates
+                .keys()
+                .any(|claim| workload::uses_claim(pod, claim))
+    };
+    let mut pods = objects
+        .iter()
+        .filter(|object| object["kind"] == "Pod" && !workload::has_ended(object));
+    match pods.find(|pod| dead.contains(pod.text("spec.nodeName")) && must_end(pod)) {
+        Some(pod) => Err(UndoError::DeadNode {
+            node: pod.text("spec.nodeName").to_owned(),
+            pod: pod.name().to_owned(),
+            namespace: pod.namespace().to_owned(),
+        }),
+        None => Ok(()),
+    }
 }
 
 /// A Job without what the server generates. `sampan compose` starts it in the order of its project.
@@ -104,11 +117,6 @@ fn suspended_copy(mut job: Value) -> Value {
         labels.retain(|key, _| !key.ends_with("controller-uid") && !key.ends_with("job-name"));
     }
     job
-}
-
-fn target(kind: &str, namespace: &str, name: Option<&str>) -> anyhow::Result<Target> {
-    let location = KindLocation::of(kind).with_context(|| format!("unknown kind {kind}"))?;
-    Ok(location.target(namespace, name))
 }
 
 /// What has to happen to an object before the volumes are released.
@@ -166,90 +174,7 @@ impl Operator {
         &self,
         namespace: &str,
     ) -> anyhow::Result<Vec<Value>> {
-        let mut objects = Vec::new();
-        for kind in KINDS {
-            objects.extend(
-                self.list_json(kind, namespace, &ListParams::default())
-                    .await?,
-            );
-        }
-        Ok(objects)
-    }
-
-    /// Also the ControllerRevisions, each in the shape of a Deployment's revision.
-    pub(crate) async fn workloads_with_revisions(
-        &self,
-        namespace: &str,
-    ) -> anyhow::Result<Vec<Value>> {
-        let mut objects = self.workloads(namespace).await?;
-        for mut revision in self
-            .list_json("ControllerRevision", namespace, &ListParams::default())
-            .await?
-        {
-            revision["kind"] = "ReplicaSet".into();
-            revision["spec"] = revision["data"]["spec"].take();
-            objects.push(revision);
-        }
-        Ok(objects)
-    }
-
-    /// Checks the images that nodes have reported against the workloads and their revisions.
-    pub(super) async fn check_images(
-        &self,
-        request: &UndoRequest,
-        plan: &UndoPlan,
-    ) -> anyhow::Result<()> {
-        let objects = self.workloads_with_revisions(&request.namespace).await?;
-        let id = plan
-            .updates
-            .values()
-            .next()
-            .map_or("", |update| update.id.as_str());
-        if let (UndoSubject::App(_, own), UpdateChoice::Last, Some(time)) = (
-            &request.subject,
-            &request.choice,
-            plan.updates.values().map(|update| update.time).max(),
-        ) {
-            let updates = Vec::from_iter(plan.updates.values());
-            for name in own {
-                match client::tag_state(name, &updates, &objects) {
-                    client::TagState::Unchanged => {}
-                    client::TagState::Unknown => self.console.note(&format!(
-                        "warning: Sampan cannot tell whether {name} got a newer image under the same tag after {time:.0}. If it did, that update has no snapshot, and this undo goes back further."
-                    )),
-                    client::TagState::MayHaveMoved => anyhow::bail!(
-                        "nothing was changed: {name} may have got a newer image under the same tag, which has no snapshot; --before {id:.8} returns to {time:.0}, before the last recorded update"
-                    ),
-                }
-            }
-            for name in own
-                .iter()
-                .filter(|name| plan.images.keys().all(|key| workload::of_key(key) != *name))
-            {
-                anyhow::ensure!(
-                    client::last_image_change(name, &objects) <= Some(time),
-                    "nothing was changed: the last update of {name} has no snapshot; --before {id:.8} returns to {time:.0}, before an earlier update"
-                );
-            }
-        }
-        for (key, revert) in &plan.images {
-            let image = revert.reference();
-            anyhow::ensure!(
-                revert.is_well_formed(key),
-                "a node reports a malformed image for {key:?}: {revert:?}"
-            );
-            let own = objects
-                .iter()
-                .filter(|object| workload_of(object) == workload::of_key(key));
-            let named =
-                Vec::from_iter(own.flat_map(|object| workload::images([object]).into_values()));
-            anyhow::ensure!(
-                !revert.is_foreign(&named) || matches!(request.choice, UpdateChoice::Named(_)),
-                "a node reports that {key} ran {image}, but no revision names that repository; if it is right, run `{} --before {id:.8}`",
-                request.command
-            );
-        }
-        Ok(())
+        Ok(workloads::list(&self.client, namespace).await?)
     }
 
     pub(in crate::operator) async fn list_json(
@@ -258,12 +183,15 @@ impl Operator {
         namespace: &str,
         params: &ListParams,
     ) -> anyhow::Result<Vec<Value>> {
-        let list = self
-            .client
-            .list_raw(&target(kind, namespace, None)?, params)
-            .await?;
-        let objects = list.items.iter().map(|item| serde_json::from_slice(item));
-        Ok(objects.collect::<Result<_, _>>()?)
+        Ok(workloads::list_kind(&self.client, kind, namespace, params).await?)
+    }
+
+    pub(super) async fn nodes_not_ready(&self) -> Result<BTreeSet<String>, sampan_client::Error> {
+        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
+        let dead = nodes
+            .into_iter()
+            .filter(|node| !sampan_client::nodes::is_ready(node));
+        Ok(dead.filter_map(|node| node.metadata.name).collect())
     }
 
     /// Returns once nothing is left that would start a new image.
@@ -276,13 +204,19 @@ impl Operator {
         let began = Instant::now();
         loop {
             let mut unsettled = None;
-            for object in self.workloads(namespace).await? {
-                if let Some(step) = next_step(plan, &object) {
-                    self.take_step(&object, step).await?;
-                    unsettled = Some(workload_of(&object));
+            let objects = self.workloads(namespace).await?;
+            for object in &objects {
+                if let Some(step) = next_step(plan, object) {
+                    self.take_step(object, step).await?;
+                    unsettled = Some(workload_of(object));
                 }
             }
             let Some(name) = unsettled else { break };
+            // A node that has died since the plan may come back, as after a power cut.
+            if let Err(dead) = check_nodes(plan, &objects, &self.nodes_not_ready().await?) {
+                self.phase(&format!("waiting: {dead}"));
+                anyhow::ensure!(began.elapsed() < TIMEOUT, dead);
+            }
             anyhow::ensure!(
                 began.elapsed() < TIMEOUT,
                 "{name} still has the new image; suspend the tool that applies it"

@@ -252,6 +252,7 @@ impl World {
                 Some(snapshot.directory_position()),
             ),
             Source::Trash(entry) => (self.take(entry), None),
+            Source::BeforeUpdate(_) => unreachable!("only an undo chooses it"),
             Source::Empty(_) => (Content::new(), None),
         };
         self.next();

@@ -75,6 +75,7 @@ fn name(source: &Source) -> String {
     match source {
         Source::Snapshot(snapshot, _) => snapshot.id.clone(),
         Source::Trash(entry) => entry.volume.clone(),
+        Source::BeforeUpdate(id) => id.clone(),
         Source::Empty(_) => "empty".to_owned(),
     }
 }

@@ -1,0 +1,99 @@
+//! An update while the server is away, and the restore of a cluster that never heard of it.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+
+use super::{claim, path_of, restic, sampan, set_up, succeed, wait_for_text};
+use crate::support::cluster::Cluster;
+use crate::support::{Scratch, eventually, image, run};
+
+/// Each start appends its version. The init container waits for the file `go`.
+fn deploy(cluster: &Cluster, version: u8) {
+    let container = |name: &str, version: u8, script: &str| json!({"name": name, "image": format!("sampan.test/notes:{version}"), "command": ["sh", "-c", script], "volumeMounts": [{"name": "v", "mountPath": "/notes"}]});
+    let pod = json!({
+        "nodeSelector": {"kubernetes.io/hostname": "b"},
+        "terminationGracePeriodSeconds": 0,
+        "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "notes"}}],
+        "initContainers": [container("wait", 1, "touch /notes/waits; until [ -e /notes/go ]; do sleep 0.2; done; rm /notes/waits")],
+        "containers": [container("app", version, "cat /version >>/notes/versions; exec sleep 9999")],
+    });
+    let labels = json!({"app": "notes"});
+    let spec = json!({"strategy": {"type": "Recreate"}, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+    cluster.server.apply(&json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "notes"}, "spec": spec}).to_string());
+}
+
+fn wait_for_content(file: &Path, expected: &str) {
+    eventually(&format!("{} has {expected:?}", file.display()), || {
+        let text = fs::read_to_string(file).map_err(|error| error.to_string())?;
+        (text == expected).then_some(()).ok_or(text)
+    });
+}
+
+#[test]
+fn no_image_starts_unasked_on_the_data_of_another() {
+    let mut cluster = Cluster::start("updates");
+    let nas = Scratch::new("updates-nas");
+    cluster.agent.terminate();
+    for version in ["1", "2"] {
+        let archive = cluster
+            .agent
+            .data_dir
+            .join(format!("agent/images/notes-{version}.tar"));
+        image::write_with(
+            &archive,
+            &[&format!("sampan.test/notes:{version}")],
+            |root| fs::write(root.join("version"), version).unwrap(),
+        );
+    }
+    cluster.start_agent();
+    let repository = nas.path().join("repository");
+    set_up(&cluster.server, &repository);
+    cluster.server.apply(&claim("notes").to_string());
+    deploy(&cluster, 1);
+    let data = path_of(&cluster.server, "notes");
+    let [versions, go, waits] = ["versions", "go", "waits"].map(|name| data.join(name));
+    wait_for_content(&waits, "");
+    fs::write(&go, "").unwrap();
+    wait_for_content(&versions, "1");
+
+    // A snapshot of another claim that only a newer version could read holds up nothing here.
+    run(restic(&repository)
+        .args(["backup", "--host=guest/data", "--tag=sampan,format=2"])
+        .arg(&versions));
+    succeed(&cluster.server, "volume backup notes");
+    let backup = nas.path().join("cluster.tar.gz");
+    succeed(
+        &cluster.server,
+        &format!("backup --output {}", backup.display()),
+    );
+
+    fs::remove_file(&go).unwrap();
+    deploy(&cluster, 2);
+    wait_for_content(&waits, "");
+    cluster.server.terminate();
+    fs::write(&go, "").unwrap();
+    wait_for_content(&versions, "12");
+
+    run(&mut sampan(&cluster.server, "uninstall --purge"));
+    run(&mut sampan(
+        &cluster.server,
+        &format!("restore {}", backup.display()),
+    ));
+    cluster.start_server();
+    cluster.wait_ready();
+    wait_for_text(
+        "the owner is told",
+        "sampan.io/start-on-newer-data=sampan.test/notes:1",
+        || sampan(&cluster.server, "status"),
+    );
+    assert_eq!(fs::read_to_string(&versions).unwrap(), "12");
+
+    // The agent has taken this copy without a server.
+    succeed(&cluster.server, "app undo notes --yes");
+    wait_for_content(&versions, "11");
+    let snapshots =
+        run(restic(&repository).args(["snapshots", "--json", "--no-lock", "--host=default/notes"]));
+    assert!(snapshots.contains("\"record="), "{snapshots}");
+}

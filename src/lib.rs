@@ -63,7 +63,11 @@
 //! | `builtin/replication` | 5 | replicated volumes: the pure protocol and its simulation, and the node's side on DRBD |
 //! | `builtin/volumes` | 5 | the `local-path` provisioner, its trash, and the list of directories that no claim uses |
 //! | `builtin/volumes-replicated` | 6 | the class `replicated`: ties the volumes of `replication` to claims, nodes and Pods |
-//! | `builtin/volumes-backup` | 7 | the restic repositories; backup, restore and move of volumes; the order of a claim's copies |
+//! | `builtin/volumes-backup-core` | 7 | the data of backups and updates, and the pure plans: the order of a claim's copies, retention, restore, the gate before an update, undo |
+//! | `builtin/volumes-backup-repository` | 7 | the restic repositories: set-up, listings, locks, maintenance, the off-site copy |
+//! | `builtin/volumes-backup-node` | 7 | a node's tasks: snapshots, downloads, and the copies from before updates |
+//! | `builtin/volumes-backup-controller` | 7 | the leader's schedule, and each server's answers to a node before an update |
+//! | `builtin/volumes-backup-commands` | 7 | `sampan volume`, `app` and `undo` |
 //! | `operate/installer` | 2 | `sampan install`: option merging, service files, packages, the list of installed files; the swap of `sampan upgrade` |
 //! | `operate/cluster` | 5 | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
 //! | `operate/backup` | 6 | backup and restore of the cluster, trial restores, and the list of replaced data |
@@ -110,7 +114,7 @@
 //! | a filter of the ingress, for an nginx annotation or a Traefik Middleware | `src/builtin/ingress/filters/<name>.rs` | `FILTERS` in `src/builtin/ingress/filters.rs` |
 //! | a key of Compose files | its field in `src/operate/compose/model/service.rs`, read in `src/operate/compose/convert/<area>.rs` | remove it from `KEYS` in `src/operate/compose/convert/keys.rs`; a key that is new to the specification also goes into `src/operate/compose/load/schema.rs` |
 //! | a check of `sampan check` | a function in `src/operate/check/rules.rs`; what it reads is a field in `src/operate/check/facts.rs` | `CHECKS` in the first; `status` and the Node's condition follow |
-//! | a kind of backup repository | – | its scheme and variables in `src/builtin/volumes-backup/repository.rs`; its help in `src/cli/backup/repository.rs` |
+//! | a kind of backup repository | – | its scheme and variables in `src/builtin/volumes-backup-repository/lib.rs`; its help in `src/cli/backup/repository.rs` |
 //! | a DNS provider for ACME | `src/builtin/issuer/dns/<name>.rs` | `PROVIDERS` in `src/builtin/issuer/dns.rs` |
 //! | a kind of notification target | a function in `src/operate/notify/kinds.rs` | `KINDS` there |
 //! | a scheduler plugin | `src/control-plane/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/control-plane/scheduler/plugins.rs` |

@@ -7,10 +7,10 @@ use jiff::Timestamp;
 use sampan_client::Client;
 use sampan_compose::commands::{ClusterAccess, Session};
 use sampan_types::app::AppKind;
-use sampan_volumes_backup::operator::{AppContents, Operator, RestoreRequest};
-use sampan_volumes_backup::repository::restic::Restic;
-use sampan_volumes_backup::repository::snapshot::Snapshot;
-use sampan_volumes_backup::schedule::Frequency;
+use sampan_volumes_backup_commands::{AppContents, Operator, RestoreRequest};
+use sampan_volumes_backup_core::schedule::Frequency;
+use sampan_volumes_backup_core::snapshot::Snapshot;
+use sampan_volumes_backup_repository::restic::Restic;
 use serde_json::{Value, json};
 
 use crate::action::actions;

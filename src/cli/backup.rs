@@ -17,15 +17,14 @@ use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
 use sampan_types::backup::ClusterJob;
 use sampan_util::disk;
-use sampan_volumes_backup::repository::lineage;
+use sampan_volumes_backup_repository::branch;
 use serde_json::{Value, json};
 
 use crate::action::actions;
 use crate::connection::{self, SERVER_OPTIONS};
-use crate::format;
 use crate::options::local_command;
-use crate::print;
 use crate::status::ClientConfig;
+use crate::{format, print};
 
 pub(crate) const FILE: &str = "FILE";
 const OUTPUT: &str = "output";
@@ -204,7 +203,7 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
         let address = repository::address(&settings).await;
         // An upload is labelled with the branch, so it must hold that. The file is worth having either way.
         if address.is_some()
-            && let Err(error) = lineage::await_branch(&settings).await
+            && let Err(error) = branch::await_branch(&settings).await
         {
             print::warn(format_args!("sampan: warning: {error:#}"));
         }

@@ -252,8 +252,8 @@ pub fn main(mut arguments: Vec<OsString>) -> ExitCode {
     if sampan_network::shim::is_plugin_name(called_as) {
         return sampan_network::shim::main(called_as);
     }
-    if called_as == sampan_volumes_backup::freezer::WATCHDOG_NAME {
-        return sampan_volumes_backup::freezer::watchdog(&arguments[1..]);
+    if called_as == sampan_volumes_backup_node::freezer::WATCHDOG_NAME {
+        return sampan_volumes_backup_node::freezer::watchdog(&arguments[1..]);
     }
     if called_as == sampan_kubelet::docker::charged_copy::PROGRAM_NAME {
         return sampan_kubelet::docker::charged_copy::main(&arguments[1..]);

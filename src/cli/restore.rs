@@ -18,10 +18,10 @@ use sampan_installer::arguments::ARGUMENTS_FILE;
 use sampan_pki::rotation::RestoredKeys;
 use sampan_uninstall::DEFAULT_DATA_DIR;
 use sampan_util::disk;
-use sampan_volumes_backup::repository::cluster::{self, Download, Recovery};
-use sampan_volumes_backup::repository::control::Control;
-use sampan_volumes_backup::repository::restic::Restic;
-use sampan_volumes_backup::repository::snapshot::CLUSTER;
+use sampan_volumes_backup_core::snapshot::CLUSTER;
+use sampan_volumes_backup_repository::cluster::{self, Download, Recovery};
+use sampan_volumes_backup_repository::control::Control;
+use sampan_volumes_backup_repository::restic::Restic;
 
 use crate::backup::{
     FILE, NO_VOLUMES, describe, file_argument, passphrase, passphrase_argument, repository,

@@ -9,8 +9,8 @@ use sampan_diagnose::Subject;
 use sampan_diagnose::kind::{Kind, SubjectError, check_name};
 use sampan_types::app::AppKind;
 use sampan_util::text::shell_word;
-use sampan_volumes_backup::operator::{AppContents, Operator, UndoRequest};
-use sampan_volumes_backup::update::undo::{UndoSubject, UpdateChoice};
+use sampan_volumes_backup_commands::{AppContents, Operator, UndoRequest};
+use sampan_volumes_backup_core::update::undo::{UndoSubject, UpdateChoice};
 
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;

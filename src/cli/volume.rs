@@ -7,19 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-
 use sampan_client::{Client, ObjectKey};
-use sampan_config::Settings;
-use sampan_config::units;
+use sampan_config::{Settings, units};
 use sampan_diagnose::kind::check_name;
 use sampan_types::inventory::UnusedVolume;
 use sampan_volumes::{claim_name, local_storage};
-use sampan_volumes_backup::operator::{Console as _, Operator, RestoredVolume, Selection};
-use sampan_volumes_backup::relative_path;
-use sampan_volumes_backup::repository::config::Config;
-use sampan_volumes_backup::repository::restic::Restic;
-use sampan_volumes_backup::repository::snapshot::CLUSTER;
-use sampan_volumes_backup::task::Extent;
+use sampan_volumes_backup_commands::{Console as _, Operator, RestoredVolume, Selection};
+use sampan_volumes_backup_core::snapshot::CLUSTER;
+use sampan_volumes_backup_core::task::Extent;
+use sampan_volumes_backup_node::relative_path;
+use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::restic::Restic;
 use sampan_volumes_replicated as replicated;
 use serde_json::{Value, json};
 
@@ -449,7 +447,7 @@ impl Invocation<'_> {
             let all = self.operator.volumes().await?.into_iter();
             let wanted = all.filter(|(volume, frequency)| {
                 volume.claim.namespace == namespace
-                    && *frequency != sampan_volumes_backup::schedule::Frequency::Never
+                    && *frequency != sampan_volumes_backup_core::schedule::Frequency::Never
             });
             claims.extend(wanted.map(|(volume, _)| volume.claim));
             anyhow::ensure!(
@@ -464,7 +462,7 @@ impl Invocation<'_> {
         };
         if claims.is_empty() {
             self.terminal.note("uploading the cluster's backup");
-            sampan_volumes_backup::repository::lineage::await_branch(self.settings).await?;
+            sampan_volumes_backup_repository::branch::await_branch(self.settings).await?;
             let capture = crate::backup::capture(self.settings).await?;
             errors.extend(
                 crate::backup::repository::upload(self.settings, capture)
@@ -473,7 +471,7 @@ impl Invocation<'_> {
                     .map(|error| format!("{error:#}")),
             );
         }
-        let line = |one: &sampan_volumes_backup::task::Captured| {
+        let line = |one: &sampan_volumes_backup_core::task::Captured| {
             let snapshot = &one.snapshot;
             format!(
                 "{}: {} snapshot {}, {}, paused for {} ms",
@@ -654,7 +652,7 @@ pub(crate) async fn warn_of_uncovered(
 }
 
 /// Names the snapshots that are live, and the volumes that are behind their backups.
-pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup::task::Captured]) {
+pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup_core::task::Captured]) {
     for (one, why) in captured
         .iter()
         .filter_map(|one| Some((one, one.warning.as_ref()?)))

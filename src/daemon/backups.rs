@@ -13,9 +13,8 @@ use sampan_cluster::token::stored_password;
 use sampan_config::Settings;
 use sampan_store::Store;
 use sampan_util::task;
-use sampan_volumes_backup::controller::Server;
-use sampan_volumes_backup::repository::cluster::ClusterBackup;
-use sampan_volumes_backup::update::coordinator;
+use sampan_volumes_backup_controller::{Server, coordinator};
+use sampan_volumes_backup_repository::cluster::ClusterBackup;
 
 pub fn for_upload(capture: Capture) -> ClusterBackup {
     ClusterBackup {

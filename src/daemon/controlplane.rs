@@ -59,7 +59,7 @@ use sampan_pki::server::ServerPki;
 use sampan_store::Store;
 use sampan_util::metrics::family::Family;
 use sampan_util::{Backoff, ComponentSupervisor, Shutdown, task};
-use sampan_volumes_backup::update::coordinator::Coordinator;
+use sampan_volumes_backup_controller::coordinator::Coordinator;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

@@ -45,7 +45,7 @@ pub(crate) fn server(settings: &Settings) -> anyhow::Result<Option<NodeIdentity>
     encryption::check(settings)?;
     sampan_backup::schedule::parse(settings)?;
     if settings.backups.s3.is_enabled {
-        sampan_volumes_backup::repository::Repository::of_s3_options(&settings.backups.s3)?;
+        sampan_volumes_backup_repository::Repository::of_s3_options(&settings.backups.s3)?;
     }
     admission::configuration(settings)?;
     components::scheduler::configuration(settings)?;

@@ -1,6 +1,6 @@
 //! The one order over all copies of a claim's data. Pure.
 //!
-//! It is in the lowest crate that picks data. The [protocol](crate::protocol) places replicas in it, and `sampan-volumes-backup`
+//! It is in the lowest crate that picks data. The [protocol](crate::protocol) places replicas in it, and `sampan-volumes-backup-core`
 //! snapshots and directories. See `docs/decisions/0226-order-of-copies.md`.
 
 use std::cmp::Ordering;

@@ -1,5 +1,5 @@
 //! Volumes on the disks of nodes: the [`local_storage`] provisioner with its trash, and what `sampan-volumes-replicated` and
-//! `sampan-volumes-backup` share with it.
+//! `sampan-volumes-backup-core` share with it.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

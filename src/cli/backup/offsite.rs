@@ -3,10 +3,10 @@
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use sampan_config::Settings;
 use sampan_types::backup::ClusterJob;
-use sampan_volumes_backup::repository::config::Config;
-use sampan_volumes_backup::repository::control::Control;
-use sampan_volumes_backup::repository::offsite;
-use sampan_volumes_backup::repository::restic::Restic;
+use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::control::Control;
+use sampan_volumes_backup_repository::offsite;
+use sampan_volumes_backup_repository::restic::Restic;
 
 use super::Action;
 use super::repository::{access_arguments, client, without_password};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command};
 use sampan_config::Settings;
-use sampan_volumes_backup::operator::{Console as _, Operator};
-use sampan_volumes_backup::repository::control::Control;
-use sampan_volumes_backup::repository::restic::Restic;
-use sampan_volumes_backup::repository::snapshot::{self, CLUSTER};
-use sampan_volumes_backup::repository::{Repository, cluster, owner_password};
-use sampan_volumes_backup::schedule::Frequency;
+use sampan_volumes_backup_commands::{Console as _, Operator};
+use sampan_volumes_backup_core::schedule::Frequency;
+use sampan_volumes_backup_core::snapshot::{self, CLUSTER};
+use sampan_volumes_backup_repository::control::Control;
+use sampan_volumes_backup_repository::restic::Restic;
+use sampan_volumes_backup_repository::{Repository, cluster, owner_password};
 
 use super::repository::{
     BRANCH, PASSWORD_FILE, access_arguments, branch_argument, client, given, prompt_password,

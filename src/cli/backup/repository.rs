@@ -8,17 +8,16 @@ use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use sampan_backup::Capture;
 use sampan_client::Client;
-use sampan_config::Settings;
-use sampan_config::units;
+use sampan_config::{Settings, units};
 use sampan_types::backup::{ClusterJob, Policy};
-use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::operator::Operator;
-use sampan_volumes_backup::repository::config::Config;
-use sampan_volumes_backup::repository::control::Control;
-use sampan_volumes_backup::repository::maintenance::{self, CheckScope};
-use sampan_volumes_backup::repository::restic::{self, Restic};
-use sampan_volumes_backup::repository::snapshot::CLUSTER;
-use sampan_volumes_backup::repository::{
+use sampan_volumes_backup_commands::Operator;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::snapshot::CLUSTER;
+use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::control::Control;
+use sampan_volumes_backup_repository::maintenance::{self, CheckScope};
+use sampan_volumes_backup_repository::restic::{self, Restic};
+use sampan_volumes_backup_repository::{
     Repository, cluster, if_set_up, offsite, owner_password, setup,
 };
 use serde_json::{Value, json};
@@ -438,7 +437,7 @@ pub(super) async fn list(settings: &Settings) -> anyhow::Result<Vec<(Value, Stri
 }
 
 pub(super) fn warn_of_old_restic() {
-    if let Some(warning) = sampan_volumes_backup::repository::version::warning() {
+    if let Some(warning) = sampan_volumes_backup_repository::version::warning() {
         print::warn(format_args!("sampan: warning: {warning}"));
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::trash::Trash;
-use sampan_volumes_backup::update::copy::{LocalCopy, Upload};
+use sampan_volumes_backup_node::local_copy::{LocalCopy, Upload};
 use serde_json::{Value, json};
 
 use crate::{confirm, print};

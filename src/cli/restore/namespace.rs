@@ -6,9 +6,9 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_config::Settings;
-use sampan_volumes_backup::operator::{Console as _, Operator, SavedNamespace};
-use sampan_volumes_backup::repository::snapshot::{self, CLUSTER};
-use sampan_volumes_backup::repository::{cluster, owner_password};
+use sampan_volumes_backup_commands::{Console as _, Operator, SavedNamespace};
+use sampan_volumes_backup_core::snapshot::{self, CLUSTER};
+use sampan_volumes_backup_repository::{cluster, owner_password};
 
 use crate::backup::{FILE, passphrase, repository, scratch_parent};
 use crate::print;

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use sampan_backup::Restore;
 use sampan_config::Settings;
-use sampan_volumes_backup::operator::stale;
-use sampan_volumes_backup::operator::trial::{SavedClaim, saved_claims};
+use sampan_volumes_backup_commands::stale;
+use sampan_volumes_backup_commands::trial::{SavedClaim, saved_claims};
 
 use super::{Remote, Request};
 use crate::print;

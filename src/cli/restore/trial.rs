@@ -5,7 +5,8 @@ use std::path::Path;
 use sampan_backup::Restore;
 use sampan_backup::trial::{self, TrialClaim, TrialRecord, WAY_OUT};
 use sampan_types::backup::TrialResult;
-use sampan_volumes_backup::operator::trial::{self as volumes, SavedClaim, VolumeTrial};
+use sampan_volumes_backup_commands::trial as volumes;
+use sampan_volumes_backup_commands::trial::{SavedClaim, VolumeTrial};
 
 use super::Remote;
 use crate::print;

@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use sampan_types::backup::Consistency;
 use sampan_util::text::is_unprintable;
-use sampan_volumes_backup::operator::Console;
-use sampan_volumes_backup::repository::control::Progress;
-use sampan_volumes_backup::repository::snapshot::Snapshot;
+use sampan_volumes_backup_commands::Console;
+use sampan_volumes_backup_core::snapshot::Snapshot;
+use sampan_volumes_backup_core::task::Progress;
 
 use crate::backup::{relative, size};
 use crate::print;

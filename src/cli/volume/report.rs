@@ -5,11 +5,11 @@ use sampan_types::backup::{ClusterJob, Consistency, Status};
 use sampan_types::inventory::UnusedVolume;
 use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::trash::TrashedVolume;
-use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::operator::RestoredVolume;
-use sampan_volumes_backup::repository::config::Config;
-use sampan_volumes_backup::repository::snapshot::Snapshot;
-use sampan_volumes_backup::schedule::Frequency;
+use sampan_volumes_backup_commands::RestoredVolume;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::schedule::Frequency;
+use sampan_volumes_backup_core::snapshot::Snapshot;
+use sampan_volumes_backup_repository::config::Config;
 use serde_json::{Value, json};
 
 use crate::backup::{relative, size};

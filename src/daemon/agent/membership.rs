@@ -24,7 +24,7 @@ use sampan_pki::authority::LeafSpec;
 use sampan_pki::server::ServerPki;
 use sampan_pki::{CertificateInfo, Identity, NodeBinding};
 use sampan_util::{Shutdown, task};
-use sampan_volumes_backup::update::coordinator;
+use sampan_volumes_backup_controller::coordinator;
 use tokio::sync::watch;
 
 use crate::controlplane::ControlPlane;
@@ -236,7 +236,7 @@ impl Membership {
     pub(crate) fn update_coordinator(
         self: &Arc<Self>,
         node: &str,
-    ) -> sampan_volumes_backup::update::client::Notify {
+    ) -> sampan_volumes_backup_core::update::client::Notify {
         let membership = Arc::clone(self);
         let node = node.to_owned();
         Arc::new(move |notice| {

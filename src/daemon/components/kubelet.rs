@@ -20,7 +20,7 @@ use sampan_kubelet::settings::ImageGc;
 use sampan_kubelet::{Kubelet, Settings};
 use sampan_net::health::CheckScope;
 use sampan_util::{Backoff, Shutdown, task};
-use sampan_volumes_backup::node::{UpdateGate, UpdateGuard};
+use sampan_volumes_backup_node::{UpdateGate, UpdateGuard};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

@@ -6,7 +6,7 @@ use futures_util::FutureExt as _;
 use sampan_types::keys;
 use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes::local_storage::{self, controller, node};
-use sampan_volumes_backup::repository::control::Reserve;
+use sampan_volumes_backup_repository::control::Reserve;
 use sampan_volumes_replicated as replicated;
 
 use super::addon::{self, EVENTS};

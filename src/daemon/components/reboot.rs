@@ -133,6 +133,6 @@ impl Server for ThisServer {
     }
 
     fn is_busy(&self, node: &Node) -> bool {
-        sampan_volumes_backup::task::is_busy(node)
+        sampan_volumes_backup_core::task::is_busy(node)
     }
 }

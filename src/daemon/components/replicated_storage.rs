@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use sampan_replication::agent;
 use sampan_replication::host::{InstallError, InstallTools};
-use sampan_volumes_backup::repository::control::Reserve;
+use sampan_volumes_backup_repository::control::Reserve;
 use sampan_volumes_replicated::controller::{self, Datastore};
 
 use super::addon::{self, EVENTS};

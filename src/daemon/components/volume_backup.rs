@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use sampan_volumes_backup::metrics::Metrics;
-use sampan_volumes_backup::{controller, node};
+use sampan_volumes_backup_controller as controller;
+use sampan_volumes_backup_controller::metrics::Metrics;
+use sampan_volumes_backup_node as node;
 use tokio::sync::OnceCell;
 
 use super::addon::EVENTS;

@@ -44,8 +44,8 @@ use sampan_client::{Client, HttpsTransport};
 use sampan_config::Settings;
 use sampan_diagnose::{LocalNode, Source};
 use sampan_util::text::printable;
-use sampan_volumes_backup::operator::{Console, Operator};
-use sampan_volumes_backup::repository::control::Progress;
+use sampan_volumes_backup_commands::{Console, Operator};
+use sampan_volumes_backup_core::task::Progress;
 
 use self::error::Result;
 

@@ -2,7 +2,7 @@
 
 use sampan_api::json::Json as _;
 use sampan_types::keys;
-use sampan_volumes_backup::Volume;
+use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
 
 use super::api::CLAIM;

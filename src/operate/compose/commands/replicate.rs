@@ -10,7 +10,7 @@ use sampan_cluster::ha::members::{MemberList, PATH as MEMBERS_PATH};
 use sampan_replication::protocol::arbiter::has_quorum_without;
 use sampan_types::keys;
 use sampan_types::replicated::MAX_BYTES;
-use sampan_volumes_backup::Volume;
+use sampan_volumes_backup_core::Volume;
 use sampan_volumes_replicated as replicated;
 use serde_json::Value;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, ListParams};
 use sampan_types::keys::COMPOSE_ONE_OFF;
-use sampan_volumes_backup::update::ContainerImage;
-use sampan_volumes_backup::update::workload::Images;
+use sampan_volumes_backup_core::update::ContainerImage;
+use sampan_volumes_backup_core::update::workload::Images;
 use serde_json::{Value, json};
 
 use super::api::{Write, container_status, pod_spec};

@@ -9,7 +9,7 @@ use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_types::keys;
-use sampan_volumes_backup::Volume;
+use sampan_volumes_backup_core::Volume;
 use serde_json::{Value, json};
 
 use super::api::{CLAIM, Write, named_claims, pod_spec, title};

@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
-use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::repository::config::Config;
-use sampan_volumes_backup::schedule::Frequency;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::schedule::Frequency;
+use sampan_volumes_backup_repository::config::Config;
 use serde_json::Value;
 
 use super::Session;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sampan_api::json::Json as _;
-use sampan_volumes_backup::Volume;
+use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
 
 use super::api::{Write, title};

@@ -4,8 +4,8 @@
 
 use sampan_api::json::Json as _;
 use sampan_types::keys;
-use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::update::workload::Images;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::update::workload::Images;
 use serde_json::json;
 
 use super::Session;
@@ -157,7 +157,7 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use sampan_volumes_backup::update::ContainerImage;
+    use sampan_volumes_backup_core::update::ContainerImage;
 
     use super::*;
 

@@ -4,14 +4,14 @@ use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
-use sampan_volumes_backup::Volume;
-use sampan_volumes_backup::operator::{
+use sampan_volumes_backup_commands::{
     AppContents, ConfirmedUndo, Protection, RestoreRequest, UndoRequest,
 };
-use sampan_volumes_backup::update::ContainerImage;
-use sampan_volumes_backup::update::record::Update;
-use sampan_volumes_backup::update::undo::UndoPlan;
-use sampan_volumes_backup::update::workload::{self, Images};
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::update::ContainerImage;
+use sampan_volumes_backup_core::update::record::Update;
+use sampan_volumes_backup_core::update::undo::UndoPlan;
+use sampan_volumes_backup_core::update::workload::{self, Images};
 use serde_json::Value;
 
 use super::api::{counterpart, is_ours, is_workload};

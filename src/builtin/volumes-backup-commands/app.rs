@@ -1,0 +1,319 @@
+//! `sampan app`: finds an app's volumes, and hands them to the commands for volumes.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context as _;
+use jiff::Timestamp;
+use sampan_client::{ListParams, ObjectKey};
+use sampan_volumes::claim_name;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::plan::source::Copies;
+use sampan_volumes_backup_core::plan::users::other_writers;
+use sampan_volumes_backup_core::plan::{apps, restore, runs};
+use sampan_volumes_backup_core::schedule::Frequency;
+use sampan_volumes_backup_core::task::Captured;
+use sampan_volumes_backup_core::update::record::UpdateKind;
+
+use crate::undo::sharing::is_named;
+use crate::{AppContents, Operator, Selection};
+
+/// The arguments of an app's restore.
+pub struct RestoreRequest {
+    pub at: Option<Timestamp>,
+    /// The claims or absolute directories that are restored although they hold another app's data, or have opted out.
+    pub included: Vec<String>,
+}
+
+/// A claim, with its volume unless that was deleted.
+type Target = (ObjectKey, Option<Volume>);
+
+impl Operator {
+    /// The apps of a namespace, or of all if that is empty.
+    pub async fn apps(&self, namespace: &str) -> anyhow::Result<Vec<AppContents>> {
+        let all = ListParams::default();
+        let claims = self
+            .list_json("PersistentVolumeClaim", namespace, &all)
+            .await?;
+        Ok(apps::of(
+            &self.workloads(namespace).await?,
+            &claims,
+            &self.list_json("Namespace", "", &all).await?,
+        ))
+    }
+
+    /// Backs up the app's volumes, those of one node at one instant. Also returns the failures.
+    pub async fn back_up_app(
+        &self,
+        app: &AppContents,
+    ) -> anyhow::Result<(Vec<Captured>, Vec<String>)> {
+        self.restic().await?;
+        let volumes = Vec::from_iter(
+            self.targets(app, &[])
+                .await?
+                .into_iter()
+                .filter_map(|(_, volume)| volume),
+        );
+        anyhow::ensure!(!volumes.is_empty(), "{} has no volume to back up", app.app);
+        let mut captured = Vec::new();
+        let mut errors = Vec::new();
+        for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
+            let own = Vec::from_iter(
+                volumes
+                    .iter()
+                    .filter(|volume| volume.node == *node)
+                    .cloned(),
+            );
+            match self.capture(&own, &[]).await {
+                Ok(more) => captured.extend(more),
+                Err(error) => errors.push(format!("{error:#}")),
+            }
+        }
+        Ok((captured, errors))
+    }
+
+    /// The app's claims that backups cover. Names the others.
+    async fn targets(&self, app: &AppContents, included: &[String]) -> anyhow::Result<Vec<Target>> {
+        let volumes = self.volumes().await?;
+        let mut targets = Vec::new();
+        for key in app.claim_keys() {
+            let leave = |why: &str| {
+                self.console.note(&format!(
+                    "{} is left out, because {why}.",
+                    app.claims[&key.name]
+                ))
+            };
+            let is_bound = self
+                .claim(&key)
+                .await?
+                .and_then(|claim| claim.status?.phase)
+                .as_deref()
+                == Some("Bound");
+            match volumes.iter().find(|(volume, _)| volume.claim == key) {
+                Some((volume, Frequency::Never))
+                    if !included.iter().any(|name| is_named(volume, name)) =>
+                {
+                    leave("it has opted out of backups")
+                }
+                None if is_bound => leave("backups do not cover it; see `sampan volume list`"),
+                found => targets.push((key, found.map(|(volume, _)| volume.clone()))),
+            }
+        }
+        Ok(targets)
+    }
+
+    /// Restores the app's volumes from one backup run. Returns the lines of the summary.
+    pub async fn restore_app(
+        &self,
+        app: &AppContents,
+        request: &RestoreRequest,
+    ) -> anyhow::Result<Vec<String>> {
+        self.restic().await?;
+        self.app.get_or_init(|| app.clone());
+        let mut targets = self.targets(app, &request.included).await?;
+        self.leave_shared(app, &request.included, &mut targets)
+            .await?;
+
+        let selection = Selection {
+            at: request.at,
+            ..Selection::default()
+        };
+        let copies = self.copies(&app.claim_keys(), &selection).await?;
+        targets.retain(|(claim, volume)| {
+            let has_snapshot = copies.snapshots.iter().any(|snapshot| {
+                snapshot.host == claim_name(claim)
+                    && snapshot.is_complete()
+                    && snapshot.is_taken_by(request.at)
+            });
+            // The plan refuses a listing that lacks what a volume's status knows of.
+            let is_expected = request.at.is_none()
+                && volume
+                    .as_ref()
+                    .is_some_and(|volume| volume.status().expects_snapshot());
+            if !has_snapshot && !is_expected {
+                self.console.note(&format!(
+                    "{} stays as it is, because it has no such snapshot.",
+                    app.claims[&claim.name]
+                ));
+            }
+            has_snapshot || is_expected
+        });
+        anyhow::ensure!(
+            !targets.is_empty(),
+            "nothing was changed: {} has no snapshot to restore{}; see `sampan app snapshots {}`",
+            app.app,
+            request
+                .at
+                .map(|at| format!(" from before {at:.0}"))
+                .unwrap_or_default(),
+            app.app.arguments()
+        );
+        self.check_is_one_run(app, &targets, &copies, &selection)
+            .await
+            .context("nothing was changed")?;
+
+        let claims = Vec::from_iter(targets.into_iter().map(|(claim, _)| claim));
+        let (restored, errors) = self.restore(&claims, &selection, None).await?;
+        let mut lines = Vec::from_iter(
+            restored
+                .iter()
+                .map(|volume| format!("Restored {}.", volume.source)),
+        );
+        anyhow::ensure!(errors.is_empty(), [errors, lines].concat().join("\n"));
+        lines.extend(restored.iter().filter_map(|volume| {
+            Some(format!(
+                "The replaced data is kept in {}",
+                volume.replaced.as_ref()?
+            ))
+        }));
+        Ok(lines)
+    }
+
+    /// Drops the directories that hold another app's data or that this one only reads, unless they are `included`.
+    async fn leave_shared(
+        &self,
+        app: &AppContents,
+        included: &[String],
+        targets: &mut Vec<Target>,
+    ) -> anyhow::Result<()> {
+        let volumes = Vec::from_iter(targets.iter().filter_map(|(_, volume)| volume.clone()));
+        for name in included {
+            anyhow::ensure!(
+                volumes.iter().any(|volume| is_named(volume, name)),
+                "nothing was changed: --include {name:?} names no volume of {}; see `sampan app list`",
+                app.app
+            );
+        }
+        for (volume, users) in self.users_of(&volumes).await? {
+            let others = other_writers(&app.app, &volume.claim, &users);
+            let only_reads = !users.iter().any(|user| {
+                user.mount.is_writable && user.mount.claim.as_ref() == Some(&volume.claim)
+            });
+            let reason = if others.is_empty() {
+                "the app only reads it".to_owned()
+            } else {
+                format!("{} can write to it too", others.join(" and "))
+            };
+            if (only_reads || !others.is_empty())
+                && !included.iter().any(|name| is_named(&volume, name))
+            {
+                let claim = &volume.claim.name;
+                self.console.note(&format!("{} stays as it is, because {reason}. To restore it as well, add `--include {claim}`.", app.claims[claim]));
+                targets.retain(|(key, _)| *key != volume.claim);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails with the choices, unless the owner has named a time or the newest run has the newest copy of every volume.
+    async fn check_is_one_run(
+        &self,
+        app: &AppContents,
+        targets: &[Target],
+        copies: &Copies,
+        selection: &Selection,
+    ) -> anyhow::Result<()> {
+        let mut plan = restore::plan(targets.to_vec(), copies, selection, None)?;
+        if let Some((_, error)) = plan.skipped.pop() {
+            return Err(error.into());
+        }
+        if let Some(at) = selection.at {
+            for (volume, source) in &plan.replace {
+                let chosen = source.snapshot().map(|snapshot| snapshot.time);
+                let update = self.last_update(volume).await;
+                if let Some(time) = update.filter(|time| chosen < Some(*time) && *time <= at) {
+                    self.console.note(&format!(
+                        "{} has a newer snapshot, from before the update of {time:.0}. To return to that one, and to the images of that time, run `sampan app undo {}`.",
+                        app.claims[&volume.claim.name],
+                        app.app.arguments()
+                    ));
+                }
+            }
+            return Ok(());
+        }
+
+        let created = plan.create.iter().map(|(claim, source, _)| (claim, source));
+        let chosen = Vec::from_iter(
+            created.chain(
+                plan.replace
+                    .iter()
+                    .map(|(volume, source)| (&volume.claim, source)),
+            ),
+        );
+        let mut snapshots = copies.snapshots.clone();
+        snapshots.retain(|snapshot| {
+            snapshot.is_complete()
+                && targets
+                    .iter()
+                    .any(|(claim, _)| snapshot.host == claim_name(claim))
+        });
+        if snapshots
+            .iter()
+            .any(|snapshot| !snapshot.is_foreign(&copies.cluster))
+        {
+            snapshots.retain(|snapshot| !snapshot.is_foreign(&copies.cluster));
+        }
+
+        let mut doubts = Vec::new();
+        for (claim, source) in chosen {
+            let title = &app.claims[&claim.name];
+            let last = snapshots
+                .iter()
+                .rfind(|snapshot| snapshot.host == claim_name(claim));
+            if source.snapshot().map(|snapshot| &snapshot.id) != last.map(|snapshot| &snapshot.id) {
+                doubts.push(format!(
+                    "The newest copy of {title} is {}; `sampan volume restore {} -n {}` uses that.",
+                    self.describe(source),
+                    claim.name,
+                    claim.namespace
+                ));
+            }
+            doubts.extend(
+                self.describe_rivals(copies, claim, source)
+                    .iter()
+                    .map(|rival| format!("Another copy of {title} may be newer: {rival}.")),
+            );
+        }
+        for (volume, source) in &plan.replace {
+            if let Some(time) = self.last_update(volume).await.filter(|time| {
+                source
+                    .snapshot()
+                    .is_some_and(|snapshot| snapshot.time < *time)
+            }) {
+                doubts.push(format!("{} has a newer snapshot, from before the update of {time:.0}; `sampan app undo {}` uses that.", app.claims[&volume.claim.name], app.app.arguments()));
+            }
+        }
+        let run = runs::newest(snapshots)
+            .context("a wrong clock has dated all of its snapshots; use `sampan volume restore`")?;
+        doubts.extend(run.lacking.iter().filter_map(|claim| {
+            Some(format!(
+                "The newest backup run lacks {}.",
+                app.title_of(claim)?
+            ))
+        }));
+        if doubts.is_empty() {
+            return Ok(());
+        }
+
+        doubts.extend(
+            run.last_whole
+                .map(|end| format!("--at {end} restores the last run that has every volume.")),
+        );
+        if !run.lacking.is_empty() {
+            doubts.push(format!(
+                "--at {} restores the last snapshot of each volume, although their times differ.",
+                run.end
+            ));
+        }
+        anyhow::bail!("choose what to restore.\n  {}", doubts.join("\n  "))
+    }
+
+    /// When the volume last got a snapshot before an update. A node that is down or older fails the restore, or takes none.
+    pub(super) async fn last_update(&self, volume: &Volume) -> Option<Timestamp> {
+        sampan_volumes_backup_core::update::max_pause(volume)?;
+        let updates = self.image_record(volume).await.ok()?.updates;
+        let last = updates
+            .into_iter()
+            .rfind(|update| update.kind == UpdateKind::Update && update.failure.is_none())?;
+        Some(last.time)
+    }
+}

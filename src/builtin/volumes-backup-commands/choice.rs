@@ -1,0 +1,70 @@
+//! Asks the owner where the copies of a claim have diverged.
+
+use sampan_client::ObjectKey;
+use sampan_util::text::is_unprintable;
+use sampan_volumes::claim_name;
+use sampan_volumes_backup_core::lineage;
+use sampan_volumes_backup_core::plan::order::DataCopy;
+use sampan_volumes_backup_core::plan::source::{Copies, Source};
+
+use crate::Operator;
+
+impl Operator {
+    /// Fails unless `source` is proven to be the claim's newest copy, or the owner takes it all the same.
+    pub(super) async fn confirm_choice(
+        &self,
+        copies: &Copies,
+        claim: &ObjectKey,
+        source: &Source,
+    ) -> anyhow::Result<()> {
+        let rivals = self.describe_rivals(copies, claim, source);
+        if rivals.is_empty() {
+            return Ok(());
+        }
+        self.confirm(format!(
+            "More than one copy of claim {} may be the newest:\n  {}\n  {}\nUse the first?",
+            claim_name(claim),
+            self.describe(source),
+            rivals.join("\n  ")
+        ))
+        .await
+    }
+
+    /// One line for each copy that may be newer than `source`, with the command that restores it.
+    pub(super) fn describe_rivals(
+        &self,
+        copies: &Copies,
+        claim: &ObjectKey,
+        source: &Source,
+    ) -> Vec<String> {
+        let rivals = copies.rivals_of(claim, source).into_iter();
+        let lines = rivals.filter_map(|rival| self.describe_rival(copies, claim, rival));
+        lines.collect()
+    }
+
+    pub(super) fn describe_rival(
+        &self,
+        copies: &Copies,
+        claim: &ObjectKey,
+        rival: DataCopy<'_>,
+    ) -> Option<String> {
+        let mut what = self.describe(&Source::of(rival)?);
+        let restore = format!(
+            "sampan volume restore {} -n {}",
+            claim.name, claim.namespace
+        );
+        let command = match rival {
+            DataCopy::Snapshot(snapshot) => {
+                if !snapshot.cluster.is_empty() && snapshot.cluster != copies.cluster {
+                    let branch = lineage::branch_name(&snapshot.cluster);
+                    what += &format!(", on branch {branch} of this cluster");
+                }
+                format!("{restore} --snapshot {}", snapshot.short_id())
+            }
+            DataCopy::Trashed(entry) => format!("{restore} --from-trash {}", entry.volume),
+            DataCopy::Unclaimed(found) => found.command(),
+            DataCopy::InUse(..) | DataCopy::Replica(..) => return None,
+        };
+        Some(format!("{what}; `{command}` uses that").replace(is_unprintable, " "))
+    }
+}

@@ -1,0 +1,253 @@
+//! Restores data into a new volume, for a claim that is missing or has none.
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use sampan_client::client::target_of;
+use sampan_client::{ObjectKey, Patch, Resource as _};
+use sampan_types::keys;
+use sampan_volumes::local_storage::claim::ClaimTemplate;
+use sampan_volumes::local_storage::controller::persistent_volume;
+use sampan_volumes::{claim_name, local_storage};
+use sampan_volumes_backup_core::plan::restore::check_node;
+use sampan_volumes_backup_core::plan::source::{Copies, Source};
+use sampan_volumes_backup_core::task::Destination;
+use sampan_volumes_backup_core::{Volume, foreign, random_id};
+use sampan_volumes_replicated as replicated;
+use serde_json::json;
+
+use crate::replicated::spec_for;
+use crate::{Operator, RestoredVolume};
+
+/// What a copy records of the volume that it was made of.
+struct Origin {
+    claim: String,
+    node: String,
+    storage_class: String,
+    capacity: String,
+    is_retained: bool,
+}
+
+impl Origin {
+    /// `released` is the PersistentVolume that an unclaimed directory still has.
+    fn of(source: &Source, released: Option<PersistentVolume>) -> Option<Self> {
+        let mut origin = match source {
+            Source::Snapshot(snapshot, _) => Self {
+                claim: snapshot.host.clone(),
+                node: snapshot.node.clone(),
+                storage_class: Some(snapshot.storage_class.clone())
+                    .filter(|_| snapshot.static_uid.is_empty())
+                    .unwrap_or_default(),
+                capacity: snapshot.capacity.clone(),
+                is_retained: false,
+            },
+            Source::Trash(entry) => Self {
+                claim: entry.claim.clone(),
+                node: entry.node.clone(),
+                storage_class: entry.storage_class.clone(),
+                capacity: entry.capacity.clone(),
+                is_retained: false,
+            },
+            Source::BeforeUpdate(_) | Source::Empty(_) => return None,
+        };
+        if let Some(spec) = released.and_then(|volume| volume.spec) {
+            let capacity = spec.capacity.and_then(|mut all| all.remove("storage"));
+            origin.capacity = capacity.map_or(origin.capacity, |quantity| quantity.0);
+            origin.storage_class = spec.storage_class_name.unwrap_or_default();
+            origin.is_retained = true;
+        }
+        // A static or a converted volume may have had no class.
+        if origin.storage_class.is_empty() {
+            local_storage::CLASS.clone_into(&mut origin.storage_class);
+        }
+        Some(origin)
+    }
+
+    fn new_claim(
+        &self,
+        key: &ObjectKey,
+        mut template: ClaimTemplate,
+        volume: &str,
+    ) -> serde_json::Result<PersistentVolumeClaim> {
+        template
+            .annotations
+            .insert(keys::RESTORED_FROM.to_owned(), self.claim.clone());
+        let modes = template
+            .access_modes
+            .unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]);
+        let request = template.request.unwrap_or_else(|| self.capacity.clone());
+        serde_json::from_value(json!({
+            "metadata": {"namespace": key.namespace, "name": key.name, "labels": template.labels, "annotations": template.annotations},
+            "spec": {
+                "accessModes": modes, "storageClassName": self.storage_class,
+                "resources": {"requests": {"storage": request}}, "volumeName": volume,
+            },
+        }))
+    }
+}
+
+/// The PersistentVolume that a claim is to get.
+struct NewVolume {
+    destination: Destination,
+    claim: PersistentVolumeClaim,
+    class: StorageClass,
+    node: Node,
+}
+
+impl NewVolume {
+    fn manifest(&self, path: &str) -> serde_json::Value {
+        let name = &self.destination.volume;
+        persistent_volume(name, &self.claim, &self.class, &self.node, path.as_ref())
+    }
+}
+
+impl Operator {
+    pub(super) async fn create_from(
+        &self,
+        copies: &Copies,
+        source: Source,
+        key: &ObjectKey,
+        node: Option<&str>,
+    ) -> anyhow::Result<RestoredVolume> {
+        let released = match &source {
+            Source::Trash(entry) => self.released_volume(entry).await?,
+            _ => None,
+        };
+        let origin = Origin::of(&source, released)
+            .with_context(|| format!("there is no copy of claim {}", claim_name(key)))?;
+        let node = self.choose_node(&origin.node, node).await?;
+        check_node(&source, node.metadata.name.as_deref().unwrap_or_default())?;
+        self.console
+            .note(&format!("restoring {}", self.describe(&source)));
+
+        let claim = self.reserve_claim(copies, &source, &origin, key).await?;
+        let spec = claim.spec.clone().unwrap_or_default();
+        let new = NewVolume {
+            destination: Destination {
+                volume: spec.volume_name.unwrap_or_default(),
+                namespace: key.namespace.clone(),
+                claim: key.name.clone(),
+            },
+            class: self
+                .class(&spec.storage_class_name.unwrap_or_default(), &origin)
+                .await?,
+            claim,
+            node,
+        };
+        let filled = self.fill(&new, &source, &origin, key).await;
+        let placed = filled.with_context(|| {
+            format!(
+                "claim {} stays Pending until this command is run again",
+                claim_name(key)
+            )
+        })?;
+        self.forget_source(&source).await;
+        Ok(placed)
+    }
+
+    /// The claim comes first and names its volume, so that no empty one is provisioned for it meanwhile.
+    async fn reserve_claim(
+        &self,
+        copies: &Copies,
+        source: &Source,
+        origin: &Origin,
+        key: &ObjectKey,
+    ) -> anyhow::Result<PersistentVolumeClaim> {
+        let volume = format!("pvc-{}", random_id());
+        let Some(claim) = self.claim(key).await? else {
+            self.ensure_namespace(&key.namespace).await?;
+            let template = self.template(copies, source, key).await;
+            let claim = origin.new_claim(key, template, &volume)?;
+            return Ok(self.client.create(&claim).await?);
+        };
+        let named = claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_name.as_ref());
+        if named.is_some_and(|name| !name.is_empty()) {
+            return Ok(claim);
+        }
+        // The field cannot be changed once it is set, so this fails if the claim was bound meanwhile.
+        let patch = Patch::Merge(json!({
+            "metadata": {"annotations": {keys::RESTORED_FROM: origin.claim}},
+            "spec": {"volumeName": volume},
+        }));
+        Ok(self
+            .client
+            .patch(key.namespace(), &key.name, &patch)
+            .await?)
+    }
+
+    async fn ensure_namespace(&self, name: &str) -> anyhow::Result<()> {
+        if self
+            .client
+            .get_opt::<Namespace>(None, name)
+            .await?
+            .is_none()
+        {
+            let mut namespace = Namespace::default();
+            namespace.metadata.name = Some(name.to_owned());
+            self.client.create(&namespace).await?;
+            self.console.note(&format!(
+                "note: created the namespace {name}; `sampan restore --namespace {name}` brings back its other objects"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The data is retained if its class is gone, or if it was retained before.
+    async fn class(&self, name: &str, origin: &Origin) -> anyhow::Result<StorageClass> {
+        let mut found = None;
+        if !name.is_empty() {
+            found = self.client.get_opt::<StorageClass>(None, name).await?;
+        }
+        let is_retained = origin.is_retained || found.is_none();
+        let mut class = found.unwrap_or_default();
+        class.metadata.name = Some(name.to_owned());
+        if is_retained {
+            class.reclaim_policy = Some(foreign::RETAIN.to_owned());
+        }
+        Ok(class)
+    }
+
+    /// Puts the data in place, and then creates the PersistentVolume.
+    async fn fill(
+        &self,
+        new: &NewVolume,
+        source: &Source,
+        origin: &Origin,
+        key: &ObjectKey,
+    ) -> anyhow::Result<RestoredVolume> {
+        if source.replicated().is_some()
+            || (new.class.provisioner == keys::REPLICATED_PROVISIONER
+                && source.snapshot().is_some())
+        {
+            let mut persistent = PersistentVolume::from_tree(&new.manifest(""))?;
+            let mut spec = spec_for(&Volume::of(&persistent).context("the claim has no name")?);
+            let recorded = replicated::parse_size(&origin.capacity).unwrap_or(0);
+            spec.bytes = spec.bytes.max(recorded);
+            if let Some((volume, placed)) = self.fill_replicated(spec, key, source).await? {
+                replicated::refer(&mut persistent, &volume);
+                self.client.create(&persistent).await?;
+                return Ok(placed);
+            }
+        }
+
+        let node = new.node.metadata.name.as_deref().unwrap_or_default();
+        let damage = self.fetch(node, &new.destination, source).await?;
+        // Whatever was fetched is all of the new volume.
+        let whole = source.snapshot().cloned().map(Source::whole);
+        let placed = self
+            .install(node, &new.destination, whole.as_ref().unwrap_or(source))
+            .await?;
+        let target = target_of::<PersistentVolume>(None, None);
+        self.client
+            .create_raw(&target, new.manifest(&placed.path))
+            .await?;
+        Ok(RestoredVolume {
+            damage,
+            source: self.describe(source),
+            ..placed
+        })
+    }
+}

@@ -1,0 +1,401 @@
+//! `sampan restore --namespace`: creates what a namespace has lost, and leaves what exists as it is.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use sampan_api::meta::{self, items, text};
+use sampan_client::nodes::annotation;
+use sampan_client::volume_claims::SELECTED_NODE;
+use sampan_client::{Error, ObjectKey, Patch, optional};
+use sampan_types::inventory::Reason;
+use sampan_types::keys;
+use sampan_volumes::claim_name;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::plan::namespace::{Phase, SavedNamespace, SavedObject};
+use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::restic::Restic;
+use serde_json::{Value, json};
+
+use crate::{Operator, RestoredVolume};
+
+/// The present UIDs, by those in the backup.
+type Uids = BTreeMap<String, Value>;
+
+pub struct RestoredNamespace {
+    /// The number of objects that were missing.
+    pub objects: usize,
+    /// One line for each copy of a claim's data that the claim does not have, with the command that brings it back.
+    pub earlier_data: Vec<String>,
+}
+
+impl Operator {
+    /// `origin` describes the backup.
+    pub async fn restore_namespace(
+        &self,
+        saved: &SavedNamespace,
+        origin: &str,
+    ) -> anyhow::Result<RestoredNamespace> {
+        let mut earlier_data = Vec::new();
+        for (claim, line) in self.earlier_data(&saved.name).await? {
+            let key = ObjectKey::new(&saved.name, &claim[saved.name.len() + 1..]);
+            let mut objects = saved.objects.iter();
+            let is_saved =
+                objects.any(|object| object.phase == Phase::Claim && object.name() == key.name);
+            // A claim that is missing gets its data below.
+            if !is_saved || !self.is_free(&key).await? {
+                earlier_data.push(line);
+            }
+        }
+        let objects = self.create_missing(saved, origin).await?;
+        Ok(RestoredNamespace {
+            objects,
+            earlier_data,
+        })
+    }
+
+    /// A namespace that was deleted and applied again has all of its objects, and none of its data. Returns each copy's
+    /// claim, and a line about it.
+    async fn earlier_data(&self, namespace: &str) -> anyhow::Result<Vec<(String, String)>> {
+        let prefix = format!("{namespace}/");
+        // Only this has the replicated volumes, and those of older nodes.
+        let mut trash = self.trash(&[]).await?;
+        trash.retain(|entry| entry.claim.starts_with(&prefix) && !entry.is_replaced);
+        let mut unused = self.unused().await?;
+        unused.retain(|volume| {
+            volume.claim.starts_with(&prefix) && volume.reason != Reason::Replaced
+        });
+
+        let mut lines = Vec::from_iter(
+            unused
+                .iter()
+                .map(|volume| (volume.claim.clone(), volume.describe())),
+        );
+        let command = |claim: &str| {
+            format!(
+                "sampan volume restore {} -n {namespace}",
+                &claim[prefix.len()..]
+            )
+        };
+        let mut named = BTreeSet::from_iter(unused.iter().map(|volume| volume.volume.clone()));
+        for entry in trash {
+            if named.insert(entry.persistent_volume.unwrap_or(entry.volume.clone())) {
+                let line = format!(
+                    "data of claim {} is in the trash; `{} --from-trash {}` brings it back",
+                    entry.claim,
+                    command(&entry.claim),
+                    entry.volume
+                );
+                lines.push((entry.claim, line));
+            }
+        }
+
+        if Config::load(&self.client).await?.policy().is_none() {
+            return Ok(lines);
+        }
+        named.extend(
+            Volume::list(&self.client)
+                .await?
+                .into_iter()
+                .map(|volume| volume.name),
+        );
+        let snapshots = self.snapshots().await.unwrap_or_else(|error| {
+            self.console.note(&format!(
+                "warning: the repository may hold earlier data: {error:#}"
+            ));
+            Vec::new()
+        });
+        for snapshot in snapshots
+            .iter()
+            .rev()
+            .filter(|snapshot| snapshot.host.starts_with(&prefix))
+        {
+            let key = ObjectKey::new(namespace, &snapshot.host[prefix.len()..]);
+            if named.insert(snapshot.volume.clone()) && !self.was_restored(&key).await? {
+                let line = format!(
+                    "an earlier volume's data is in {}; `{} --snapshot {}` brings it back",
+                    self.console.describe(snapshot),
+                    command(&snapshot.host),
+                    snapshot.short_id()
+                );
+                lines.push((snapshot.host.clone(), line));
+            }
+        }
+        Ok(lines)
+    }
+
+    async fn was_restored(&self, key: &ObjectKey) -> Result<bool, Error> {
+        let claim = self.claim(key).await?;
+        Ok(claim.is_some_and(|claim| annotation(&claim.metadata, keys::RESTORED_FROM).is_some()))
+    }
+
+    /// Returns the number of objects that were missing.
+    async fn create_missing(&self, saved: &SavedNamespace, origin: &str) -> anyhow::Result<usize> {
+        let (missing, mut uids) = self.missing_objects(saved).await?;
+        if missing.is_empty() {
+            return Ok(0);
+        }
+        let lines = String::from_iter(missing.iter().map(|one| format!("\n  {}", one.title())));
+        self.confirm(format!("From {origin}, this creates:{lines}\nEach of these claims gets the last data of the volume that it had then, even if it had another one later. Continue?")).await?;
+
+        let (mut placed, mut errors) = (Vec::new(), Vec::new());
+        for objects in missing.chunk_by(|one, next| one.phase == next.phase) {
+            let phase = objects[0].phase;
+            if phase == Phase::Claim {
+                let restored = self.restore_claims(&saved.name, objects, &mut placed).await;
+                errors.extend(restored.unwrap_or_else(|error| vec![format!("{error:#}")]));
+            } else {
+                for object in objects {
+                    if let Err(error) = self.create_object(object, object.manifest()).await {
+                        errors.push(format!("cannot create {}: {error}", object.title()));
+                    }
+                }
+            }
+            // At once, in case the command is interrupted. A failure is reported by the last pass, which knows all owners.
+            for object in objects {
+                drop(self.restore_ownership(object, &uids).await);
+            }
+            if phase <= Phase::Claim && !errors.is_empty() {
+                errors.push(
+                    "the workloads were not created; run the command again to continue".to_owned(),
+                );
+                break;
+            }
+        }
+
+        for object in &missing {
+            self.observe(object, &mut uids).await?;
+        }
+        for object in &missing {
+            if let Err(error) = self.restore_ownership(object, &uids).await {
+                errors.push(format!(
+                    "cannot set the owners of {}: {error}",
+                    object.title()
+                ));
+            }
+        }
+        self.snapshot_restored(&placed).await;
+        anyhow::ensure!(errors.is_empty(), errors.join("\n"));
+        Ok(missing.len())
+    }
+
+    /// Returns the object as it is now, and records its UID.
+    async fn observe(
+        &self,
+        object: &SavedObject,
+        uids: &mut Uids,
+    ) -> anyhow::Result<Option<Value>> {
+        let Some(body) = optional(self.client.get_raw(&object.target).await)? else {
+            return Ok(None);
+        };
+        let present: Value = serde_json::from_slice(&body)?;
+        uids.insert(
+            text(&object.saved, &["metadata", "uid"]).to_owned(),
+            present["metadata"]["uid"].clone(),
+        );
+        Ok(Some(present))
+    }
+
+    async fn missing_objects<'a>(
+        &self,
+        saved: &'a SavedNamespace,
+    ) -> anyhow::Result<(Vec<&'a SavedObject>, Uids)> {
+        let (mut missing, mut uids) = (Vec::new(), Uids::new());
+        for object in &saved.objects {
+            let Some(present) = self.observe(object, &mut uids).await? else {
+                missing.push(object);
+                continue;
+            };
+            anyhow::ensure!(
+                present["metadata"]["deletionTimestamp"].is_null(),
+                "nothing was changed: {} is still being deleted; run the command again when it is gone",
+                object.title()
+            );
+            if object.phase != Phase::Claim {
+                continue;
+            }
+            let (namespace, name) = (&saved.name, object.name());
+            if self.is_free(&ObjectKey::new(namespace, name)).await? {
+                missing.push(object);
+            } else if present["spec"]["volumeName"] != object.saved["spec"]["volumeName"] {
+                self.console.note(&format!("note: claim {name} was created again, and keeps its present data; `sampan volume restore {name} -n {namespace}` replaces that"));
+            }
+        }
+        Ok((missing, uids))
+    }
+
+    async fn create_object(&self, object: &SavedObject, mut manifest: Value) -> Result<(), Error> {
+        let mut collection = object.target.clone();
+        collection.name = None;
+        match self.client.create_raw(&collection, manifest.clone()).await {
+            // The controller's own lacks the image pull secrets.
+            Err(error) if error.is_already_exists() && object.is_default_account() => self
+                .client
+                .patch_raw(&object.target, &Patch::Merge(manifest))
+                .await
+                .map(drop),
+            Err(error) if error.is_already_exists() => Ok(()),
+            Err(error)
+                if manifest["kind"] == "Service" && error.to_string().contains("clusterIP") =>
+            {
+                self.console.note(&format!(
+                    "warning: {} gets a new cluster IP: {error}",
+                    object.title()
+                ));
+                meta::remove(&mut manifest, &["spec", "clusterIP"]);
+                meta::remove(&mut manifest, &["spec", "clusterIPs"]);
+                self.client
+                    .create_raw(&collection, manifest)
+                    .await
+                    .map(drop)
+            }
+            created => created.map(drop),
+        }
+    }
+
+    /// Without its field managers, the next server-side apply by Helm would conflict with this command. A reference to an owner
+    /// that is gone would have the object collected.
+    async fn restore_ownership(&self, object: &SavedObject, uids: &Uids) -> Result<(), Error> {
+        let owners = Vec::from_iter(
+            items(&object.saved, &["metadata", "ownerReferences"])
+                .iter()
+                .filter_map(|owner| {
+                    let mut owner = owner.clone();
+                    owner["uid"] = uids.get(text(&owner, &["uid"]))?.clone();
+                    Some(owner)
+                }),
+        );
+        let mut metadata = json!({"managedFields": object.saved["metadata"]["managedFields"]});
+        if !owners.is_empty() {
+            metadata["ownerReferences"] = owners.into();
+        }
+        let patch = Patch::Merge(json!({"metadata": metadata}));
+        optional(self.client.patch_raw(&object.target, &patch).await).map(drop)
+    }
+
+    /// Returns why some could not be restored.
+    async fn restore_claims(
+        &self,
+        namespace: &str,
+        claims: &[&SavedObject],
+        placed: &mut Vec<RestoredVolume>,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut lost = Vec::new();
+        for claim in claims {
+            let key = ObjectKey::new(namespace, claim.name());
+            if !self
+                .bind_again(claim, &key)
+                .await
+                .with_context(|| format!("cannot create {}", claim.title()))?
+            {
+                lost.push((key, *claim));
+            }
+        }
+        if lost.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        // A repository that is down is an error here, or a claim that has snapshots would start empty.
+        let keys = Vec::from_iter(lost.iter().map(|(key, _)| key.clone()));
+        let mut copies = self.copies_in_trash(&keys).await?;
+        if Config::load(&self.client).await?.policy().is_some() {
+            copies = self.with_snapshots(copies, Restic::list_verified).await?;
+        }
+
+        // The trash comes first, because a download can make it give way.
+        let unused = self.unused().await?;
+        copies.unclaimed = unused.clone();
+        copies
+            .unclaimed
+            .retain(|found| found.reason != Reason::Trashed);
+        let mut errors = Vec::new();
+        let mut sources = Vec::new();
+        for (key, claim) in &lost {
+            let volume = text(&claim.saved, &["spec", "volumeName"]);
+            let node = claim.saved["metadata"]["annotations"][SELECTED_NODE].as_str();
+            match copies.find_volume(key, volume, node).known() {
+                Ok(source) => {
+                    if let Some(source) = &source {
+                        self.confirm_choice(&copies.of_volume(volume), key, source).await?;
+                    }
+                    sources.push((key, claim, source));
+                }
+                Err(reason) => errors.push(format!(
+                    "claim {} was not created: {reason}. `sampan volume restore` restores it by itself; a claim that you create starts empty",
+                    key.name
+                )),
+            }
+        }
+        sources.sort_by_key(|(.., source)| {
+            source
+                .as_ref()
+                .is_some_and(|source| source.snapshot().is_some())
+        });
+        for (key, claim, source) in sources {
+            for line in copies.alternatives(key, source.as_ref()) {
+                self.console
+                    .note(&format!("note: {line} to `sampan volume restore`"));
+            }
+            let mut manifest = claim.manifest();
+            let Some(source) = source else {
+                // It is in a directory that only the owner can choose, or in the trash of a node that is down.
+                if let Some(volume) = unused.iter().find(|volume| volume.claim == claim_name(key)) {
+                    errors.push(volume.describe());
+                    continue;
+                }
+                self.console.note(&format!(
+                    "warning: claim {} starts EMPTY, because no copy of its data was found",
+                    key.name
+                ));
+                meta::remove(&mut manifest, &["spec", "volumeName"]);
+                self.create_object(claim, manifest).await?;
+                continue;
+            };
+            match self.create_from(&copies, source, key, None).await {
+                Ok(one) => placed.push(one),
+                Err(error) => errors.push(format!("{error:#}")),
+            }
+            // Not every copy records the claim's labels.
+            let patch = Patch::Merge(json!({"metadata": manifest["metadata"]}));
+            optional(self.client.patch_raw(&claim.target, &patch).await)?;
+        }
+        Ok(errors)
+    }
+
+    /// Creates the claim on its former volume if that was retained.
+    async fn bind_again(&self, claim: &SavedObject, key: &ObjectKey) -> Result<bool, Error> {
+        let name = text(&claim.saved, &["spec", "volumeName"]);
+        if name.is_empty() {
+            return Ok(false);
+        }
+        let Some(volume) = self.client.get_opt::<PersistentVolume>(None, name).await? else {
+            return Ok(false);
+        };
+        let spec = volume.spec.unwrap_or_default();
+        let is_its_own = spec.claim_ref.is_none_or(|bound| {
+            bound.namespace.as_ref() == Some(&key.namespace)
+                && bound.name.as_ref() == Some(&key.name)
+        });
+        if !is_its_own
+            || spec.persistent_volume_reclaim_policy.as_deref() != Some("Retain")
+            || volume.metadata.deletion_timestamp.is_some()
+        {
+            return Ok(false);
+        }
+
+        let reserved = json!({"namespace": key.namespace, "name": key.name, "uid": null, "resourceVersion": null});
+        self.client
+            .patch::<PersistentVolume>(
+                None,
+                name,
+                &Patch::Merge(json!({"spec": {"claimRef": reserved}})),
+            )
+            .await?;
+        self.create_object(claim, claim.manifest()).await?;
+        self.console.note(&format!(
+            "claim {} has its retained volume {name} again",
+            key.name
+        ));
+        Ok(true)
+    }
+}

@@ -1,0 +1,221 @@
+//! Gives the volumes of existing claims other data.
+
+use anyhow::Context as _;
+use sampan_client::nodes::annotation;
+use sampan_types::keys;
+use sampan_types::replicated::ReplicatedVolume;
+use sampan_volumes_backup_core::plan::source::Source;
+use sampan_volumes_backup_core::task::Damage;
+use sampan_volumes_backup_core::{Volume, annotate};
+use serde_json::json;
+
+use crate::hold::Hold;
+use crate::relocate::moved;
+use crate::replicated::spec_for;
+use crate::{Operator, RestoredVolume, Selection, destination};
+
+/// The data that is ready to take the volumes' place.
+#[derive(Default)]
+pub(super) struct Prepared<'a> {
+    /// Volumes that get another ReplicatedVolume.
+    filled: Vec<(&'a Volume, ReplicatedVolume, RestoredVolume)>,
+    /// Volumes whose directory is exchanged, each with the node on which that happens.
+    fetched: Vec<(Volume, &'a Source, Option<Damage>)>,
+}
+
+/// The node that a `local-path` volume is on, if it is to be restored on another.
+fn node_left_behind(volume: &Volume) -> Option<&str> {
+    let present = annotation(&volume.object.metadata, keys::VOLUME_NODE);
+    present.filter(|node| volume.replicated().is_none() && *node != volume.node)
+}
+
+impl Operator {
+    /// The volumes are of one namespace, and their Pods stop once.
+    pub(super) async fn replace(
+        &self,
+        mut hold: Hold,
+        plan: &[(Volume, Source)],
+        selection: &Selection,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
+        let dead = self.dead_nodes(plan).await?;
+        self.check_can_hold(&volumes).await?;
+        let (mut others, _) = self.describe_other_users(&volumes).await?;
+        for (volume, source) in plan.iter().filter(|(volume, _)| {
+            selection.is_newest() && !volume.awaits_recovery() && self.app.get().is_none()
+        }) {
+            if let Some(snapshot) = source.snapshot()
+                && self.last_update(volume).await > Some(snapshot.time)
+            {
+                others += &format!(
+                    "\nClaim {} has a newer snapshot from before an update; see `sampan volume snapshots`, or use `sampan undo`.",
+                    volume.claim.name
+                );
+            }
+        }
+        if self.app.get().is_some() && selection.at.is_some() {
+            others += "\nThe images stay as they are; `sampan app undo` also takes back an update.";
+        }
+        self.confirm(self.question(plan, &others)).await?;
+
+        let names = Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str()));
+        let namespace = &volumes.first().context("no claim")?.claim.namespace;
+        let command = format!(
+            "sampan volume restore {} -n {namespace}{}",
+            names.join(" "),
+            selection.options()
+        );
+
+        let prepared = self
+            .stop_and_prepare(&mut hold, plan, &command, &dead)
+            .await?;
+        let placed = self.exchange(&mut hold, prepared).await?;
+        self.start_pods(hold).await?;
+        for (_, source) in plan {
+            self.forget_source(source).await;
+        }
+        Ok(placed)
+    }
+
+    /// Stops the Pods and fetches the data, but leaves the present data as it is. `command` continues after an interruption.
+    pub(super) async fn stop_and_prepare<'a>(
+        &self,
+        hold: &mut Hold,
+        plan: &'a [(Volume, Source)],
+        command: &str,
+        dead: &[String],
+    ) -> anyhow::Result<Prepared<'a>> {
+        let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
+        // The download of a killed command would hold up this one.
+        for volume in volumes
+            .iter()
+            .filter(|volume| !dead.contains(&volume.node) && !volume.awaits_recovery())
+        {
+            self.cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
+                .await?;
+        }
+
+        // A static volume's download goes into the volume, where no Pod may tamper with it.
+        let stops_first = volumes.iter().any(|volume| volume.is_static);
+        if stops_first {
+            self.stop_pods(hold, &volumes, command, dead).await?;
+        }
+        let prepared = self.prepare(plan).await?;
+        if !stops_first {
+            self.stop_pods(hold, &volumes, command, dead).await?;
+        }
+        Ok(prepared)
+    }
+
+    /// The dead nodes that the restore can do without. Fails if it needs one.
+    pub(super) async fn dead_nodes(
+        &self,
+        plan: &[(Volume, Source)],
+    ) -> anyhow::Result<Vec<String>> {
+        let mut dead = Vec::new();
+        for (volume, source) in plan {
+            let Volume { node, claim, .. } = volume;
+            if let Some(former) = node_left_behind(volume) {
+                anyhow::ensure!(
+                    self.is_alive(node).await?,
+                    "node {node}, which has the data, is not ready"
+                );
+                if !self.is_alive(former).await? {
+                    dead.push(former.to_owned());
+                }
+            } else if !self.is_alive(node).await? {
+                anyhow::ensure!(
+                    source.rebinds(volume),
+                    "node {node} is not ready; if it is dead, use `sampan volume move {} -n {} --to NODE`",
+                    claim.name,
+                    claim.namespace
+                );
+                dead.push(node.clone());
+            }
+        }
+        Ok(dead)
+    }
+
+    fn question(&self, plan: &[(Volume, Source)], others: &str) -> String {
+        let line = |(volume, source): &(Volume, Source)| {
+            let moves = node_left_behind(volume)
+                .map(|former| format!("; the claim moves from node {former} to {}", volume.node));
+            format!("\n  {}{}", self.describe(source), moves.unwrap_or_default())
+        };
+        let lines = String::from_iter(plan.iter().map(line));
+        format!(
+            "This stops the Pods, moves the present data aside, and restores:{lines}{others}\nContinue?"
+        )
+    }
+
+    /// Does all that leaves the present data as it is.
+    async fn prepare<'a>(&self, plan: &'a [(Volume, Source)]) -> anyhow::Result<Prepared<'a>> {
+        let mut prepared = Prepared::default();
+        for (volume, source) in plan {
+            let mut target = volume.clone();
+            if source.rebinds(volume) {
+                let filled = self.fill_replicated(spec_for(volume), &volume.claim, source);
+                if let Some((new, placed)) = filled.await? {
+                    prepared.filled.push((volume, new, placed));
+                    continue;
+                }
+                let node = self.choose_node(&volume.node, None).await?;
+                target.node = node.metadata.name.unwrap_or_default();
+            }
+            self.cancel_stale_tasks(&target.node, std::slice::from_ref(&target))
+                .await?;
+            let damage = self
+                .fetch(&target.node, &destination(&target), source)
+                .await?;
+            prepared.fetched.push((target, source, damage));
+        }
+        Ok(prepared)
+    }
+
+    /// No Pod runs.
+    pub(super) async fn exchange(
+        &self,
+        hold: &mut Hold,
+        prepared: Prepared<'_>,
+    ) -> anyhow::Result<Vec<RestoredVolume>> {
+        let mut placed = Vec::new();
+        let mut replacements = Vec::new();
+        for (volume, new, restored) in prepared.filled {
+            replacements.push(self.referring_to(volume, &new).await?);
+            volume.replicated().inspect(|name| self.note_trashed(name));
+            let replaced = volume
+                .replicated()
+                .is_none()
+                .then(|| format!("{}:{}", volume.node, volume.path.display()));
+            placed.push(RestoredVolume {
+                replaced,
+                ..restored
+            });
+        }
+        self.commit(hold, replacements).await?;
+
+        for (volume, source, damage) in prepared.fetched {
+            let mut installed = self
+                .install(&volume.node, &destination(&volume), source)
+                .await?;
+            installed.damage = damage;
+            let former = node_left_behind(&volume);
+            let becomes_local =
+                volume.replicated().is_some() && volume.path.as_os_str() != installed.path.as_str();
+            if becomes_local || former.is_some() {
+                let local = moved(
+                    &self.volume_of(&volume.claim).await?.object,
+                    &self.ready_node(&volume.node).await?,
+                    &installed.path,
+                )?;
+                self.commit(hold, vec![local]).await?;
+            }
+            if let Some(former) = former {
+                installed.replaced = Some(self.retire(former, &volume).await?);
+            }
+            placed.push(installed);
+            annotate(&self.client, &volume.name, json!({keys::RECOVER: null})).await?;
+        }
+        Ok(placed)
+    }
+}

@@ -1,0 +1,81 @@
+//! The backups that follow an undo. Without them, `restore --from` would pair one version's image with the other's data.
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::ConfigMap;
+use sampan_client::Waiter;
+use sampan_types::backup::{ClusterJob, NAME};
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_repository::NAMESPACE;
+use sampan_volumes_backup_repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST};
+
+use crate::{Operator, RestoredVolume};
+
+const TIMEOUT: Duration = Duration::from_mins(2);
+
+#[derive(Debug, thiserror::Error)]
+enum BackupError {
+    #[error(transparent)]
+    Api(#[from] sampan_client::Error),
+    #[error("{0}")]
+    Failed(String),
+    #[error("it has not finished within two minutes")]
+    TimedOut,
+}
+
+impl Operator {
+    /// Backs up the cluster with its earlier images, and then the restored volumes. A failure is a warning.
+    pub async fn back_up_undone(&self, restored: &[RestoredVolume]) {
+        if let Err(error) = self.back_up_cluster().await {
+            self.console.note(&format!("warning: the cluster's last backup still has the undone images, so run `sampan backup`: {error}"));
+        }
+        if let Err(error) = self.back_up_exchanged(restored, false).await {
+            self.console.note(&format!(
+                "warning: the restored data has no new snapshot yet: {error:#}"
+            ));
+        }
+    }
+
+    /// Takes the backups that an interrupted undo of these volumes has left out.
+    pub(super) async fn back_up_if_undone(&self, volumes: Vec<Volume>) -> anyhow::Result<()> {
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        self.back_up_undone(&[]).await;
+        let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
+        for error in self.back_up(&claims).await?.1 {
+            self.console.note(&format!("warning: {error}"));
+        }
+        Ok(())
+    }
+
+    /// After an update, because a restore of the cluster would otherwise bring back the old images. A failure is a warning.
+    pub async fn request_cluster_backup(&self) {
+        if let Err(error) = Config::request_backup(&self.client).await {
+            self.console.note(&format!("warning: the cluster's last backup has the old images, so run `sampan backup`: {error}"));
+        }
+    }
+
+    /// The leader takes the backup, since this command may run on another machine.
+    async fn back_up_cluster(&self) -> Result<(), BackupError> {
+        if Config::load(&self.client).await?.policy().is_none() {
+            return Ok(());
+        }
+        Config::request_backup(&self.client).await?;
+
+        let began = Instant::now();
+        let mut changes = Waiter::of::<ConfigMap>(&self.client, Some(NAMESPACE), Some(NAME));
+        while began.elapsed() < TIMEOUT {
+            self.phase("backing up the cluster");
+            let config = Config::load(&self.client).await?;
+            if config.text(SERVED_REQUEST) == config.text(BACKUP_REQUEST) {
+                return Ok(());
+            }
+            if let Some(error) = config.status(ClusterJob::Backup).error {
+                return Err(BackupError::Failed(error));
+            }
+            changes.wait().await;
+        }
+        Err(BackupError::TimedOut)
+    }
+}

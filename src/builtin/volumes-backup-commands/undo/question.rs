@@ -1,0 +1,182 @@
+//! What the owner reads before an undo.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_types::app::workload_of;
+use sampan_util::text::is_unprintable;
+use sampan_volumes_backup_core::update::ContainerImage;
+use sampan_volumes_backup_core::update::record::{Attempt, UpdateKind};
+use sampan_volumes_backup_core::update::undo::{
+    ClaimRecord, UndoPlan, UndoSubject, UpdateChoice, candidates, is_redo,
+};
+use sampan_volumes_backup_core::update::workload::{self, is_top};
+
+use super::UndoRequest;
+use super::decision::UndoFacts;
+use crate::AppContents;
+
+/// A line for each change that `--before` can name, the newest first, except those that are `planned`.
+pub(super) fn choices(
+    claims: &[ClaimRecord],
+    subject: &UndoSubject,
+    planned: Option<&UndoPlan>,
+) -> Vec<String> {
+    let mut lines = BTreeSet::new();
+    for update in claims
+        .iter()
+        .flat_map(|claim| candidates(&claim.record, subject))
+    {
+        let mut planned = planned.iter().flat_map(|plan| plan.updates.values());
+        if update.failure.is_some() || planned.any(|chosen| chosen.id == update.id) {
+            continue;
+        }
+        let kind = match update.kind {
+            UpdateKind::Undo if is_redo(update, claims, subject) => "redo",
+            UpdateKind::Undo => "undo",
+            _ => match update.attempt {
+                Attempt::First => "update",
+                Attempt::Repeat => "retry of the update",
+                Attempt::Continues(_) => "rest of the update",
+            },
+        };
+        let line = format!(
+            "--before {:.8} returns to {:.0}, before the {kind} {}.",
+            update.id,
+            update.time,
+            update.versions()
+        );
+        lines.insert((update.time, line.replace(is_unprintable, " ")));
+    }
+    lines.into_iter().rev().map(|(_, line)| line).collect()
+}
+
+pub(super) fn render(request: &UndoRequest, plan: &UndoPlan, facts: &UndoFacts) -> String {
+    let UndoFacts {
+        records: claims,
+        objects,
+        sharing,
+        ..
+    } = facts;
+    let app = facts.app.as_ref();
+    let mut lines = vec!["This stops the containers, and brings back:".to_owned()];
+    for (key, revert) in &plan.images {
+        lines.push(format!(
+            "  {key}: {}, in place of {}",
+            ContainerImage::named(&revert.reference()),
+            revert.from
+        ));
+    }
+
+    let name_of = |claim: &String| match app.and_then(|app| app.claims.get(claim)) {
+        Some(title) if title != claim => title.clone(),
+        _ => format!("claim {claim}"),
+    };
+    let mut notes = BTreeSet::new();
+    for ClaimRecord { claim, .. } in claims.iter().filter(|claim| !claim.is_shared) {
+        let Some(update) = plan.updates.get(claim) else {
+            notes.insert(format!("The data of {} stays as it is.", name_of(claim)));
+            continue;
+        };
+        let age = SignedDuration::from_secs(
+            Timestamp::now()
+                .duration_since(update.time)
+                .as_secs()
+                .max(0),
+        );
+        lines.push(format!(
+            "  {}: the snapshot of {:.0}, taken {age:#} ago",
+            name_of(claim),
+            update.time
+        ));
+        if app.is_some_and(|app| !app.workloads.is_empty())
+            && !objects
+                .iter()
+                .any(|object| workload::uses_claim(object, claim))
+        {
+            notes.insert(format!("Nothing mounts {} now. If the earlier version needs it, deploy that version's file again after this.", name_of(claim)));
+        }
+        if !update.attempt.is_first() {
+            notes.insert("This snapshot is from after an earlier attempt at the update, which may have changed the data.".to_owned());
+        }
+        if update.is_live {
+            notes.insert(format!(
+                "The snapshot of {} is live, so its files may not fit together.",
+                name_of(claim)
+            ));
+        }
+        for (key, _) in update
+            .changes()
+            .filter(|(key, image)| update.previous(key, image).is_none())
+        {
+            notes.insert(format!(
+                "{key} came with the update, and stays: remove it first if it migrates the data."
+            ));
+        }
+    }
+    if !plan.updates.is_empty() {
+        let again = if request.choice == UpdateChoice::Redo {
+            "another undo"
+        } else {
+            "--redo"
+        };
+        let included = sharing.included_options(request);
+        lines.push(format!(
+            "All that was written since then is set aside; {again}{included} brings it back."
+        ));
+    }
+    lines.extend(sharing.describe(request, plan));
+
+    for object in objects.iter().filter(|object| is_top(object)) {
+        let name = workload_of(object);
+        if plan.revert(&mut object.clone()) {
+            notes.extend(workload::advice(object).map(|advice| format!("{advice}.")));
+            if !workload::is_of_project(object) {
+                notes.insert(format!(
+                    "{name} is pinned to that version, and no longer pulls it at each start."
+                ));
+            }
+        } else if !plan.reverts_workload(&name) {
+            let used = plan
+                .updates
+                .keys()
+                .filter(|claim| workload::uses_claim(object, claim));
+            notes.extend(used.map(|claim| {
+                format!(
+                    "{name} uses {} too, and restarts on the earlier data.",
+                    name_of(claim)
+                )
+            }));
+        }
+    }
+    lines.extend(notes);
+    lines.extend(limits(request, plan, app));
+    if !plan.updates.is_empty() {
+        lines.extend(choices(claims, &request.subject, Some(plan)));
+    }
+    lines.push("Continue?".to_owned());
+    Vec::from_iter(lines.iter().map(|line| line.replace(is_unprintable, " "))).join("\n")
+}
+
+/// What the undo leaves as it is, and whom else it may hit.
+fn limits(request: &UndoRequest, plan: &UndoPlan, app: Option<&AppContents>) -> Vec<String> {
+    let mut lines = Vec::new();
+    match (&request.subject, app) {
+        (UndoSubject::App(..) | UndoSubject::Project, _) if !plan.updates.is_empty() => {
+            lines.push("If one of these volumes is a database, its other clients lose their writes too. --exclude leaves a volume as it is.".to_owned());
+        }
+        (UndoSubject::Workload(_) | UndoSubject::Claim(_), Some(AppContents { app, .. }))
+            if !plan.left_out.is_empty() =>
+        {
+            lines.push(format!("These claims of the app stay as the update left them: {}. To take them back too, run this instead:", Vec::from_iter(plan.left_out.iter().cloned()).join(", ")));
+            lines.push(format!(
+                "  sampan app undo {} -n {}",
+                app.title(),
+                app.namespace
+            ));
+        }
+        _ => {}
+    }
+    lines.push("A database outside the app does not go back, nor does a migration that a hook ran before the update.".to_owned());
+    lines
+}

@@ -1,0 +1,201 @@
+//! On every server: has an app's other volumes copied before a node starts a new image. A node may read only its own Pods' volumes.
+//! It also tells a node whether an older image comes from a restore of the cluster.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use sampan_client::{Client, Error, Recorder, Waiter};
+use sampan_data_dir::NEW_BRANCH_FILE;
+use sampan_util::disk;
+use sampan_volumes_backup_core::task::{self, Action, Report};
+use sampan_volumes_backup_core::update::client::{self, ClientStart, StartNotice};
+use sampan_volumes_backup_core::update::{max_pause, restored, warn_unprotected};
+use sampan_volumes_backup_core::{Volume, names, workloads};
+use sampan_volumes_backup_repository::NAMESPACE;
+use sampan_volumes_backup_repository::config::Config;
+
+/// Takes a [`StartNotice`], and responds with whether the start concerns other volumes.
+pub const PATH: &str = "/sampan/v1/updates";
+/// Shorter than the API server's limit for a request.
+const MAX_WAIT_SECONDS: u32 = 55;
+/// Allowed for a task to reach its node.
+const TASK_DELAY: Duration = Duration::from_secs(2);
+
+#[derive(Debug, thiserror::Error)]
+enum CopyError {
+    #[error(transparent)]
+    Api(#[from] Error),
+    #[error("node {0} is not ready")]
+    NotReady(String),
+    #[error("node {0} runs an older version of Sampan, which cannot do this")]
+    OlderNode(String),
+    #[error("{0}")]
+    Failed(String),
+    #[error("the copy would take over a minute")]
+    TooSlow,
+}
+
+#[derive(Clone)]
+pub struct Coordinator {
+    pub client: Client,
+    pub server_dir: PathBuf,
+}
+
+impl Coordinator {
+    /// `node` is the authenticated caller. A volume that gets no snapshot has a Warning on its claim.
+    pub async fn before_start(&self, node: &str, notice: StartNotice) -> Result<bool, Error> {
+        if notice.left_behind.is_some() {
+            return self.must_wait(node, &notice).await;
+        }
+        let wait = Duration::from_secs(notice.wait_seconds.min(MAX_WAIT_SECONDS).into());
+        let not_after = Timestamp::now() + wait;
+        if Config::load(&self.client).await?.policy().is_none() {
+            return Ok(false);
+        }
+        let mut volumes = Volume::list(&self.client).await?;
+        volumes.retain(|volume| {
+            volume.claim.namespace == notice.namespace
+                && max_pause(volume).is_some()
+                && volume
+                    .object
+                    .status
+                    .iter()
+                    .any(|status| status.phase.as_deref() == Some("Bound"))
+        });
+        if volumes.is_empty() {
+            return Ok(false);
+        }
+
+        let objects = workloads::list_with_revisions(&self.client, &notice.namespace).await?;
+        let claims = Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str()));
+        let planned = client::plan(&notice, node, &objects, &claims);
+        if wait.is_zero() && (notice.update.is_some() || planned.is_some()) {
+            // Otherwise a restore of the cluster would bring back the old image.
+            if let Err(error) = Config::request_backup(&self.client).await {
+                tracing::warn!(%error, "cannot request a backup of the cluster after an update");
+            }
+        }
+        let Some((start, claims)) = planned else {
+            return Ok(false);
+        };
+        if wait.is_zero() {
+            return Ok(true);
+        }
+
+        let start = ClientStart {
+            id: notice
+                .update
+                .unwrap_or_else(sampan_volumes_backup_core::random_id),
+            not_after,
+            wait_millis: u64::try_from(wait.saturating_sub(TASK_DELAY).as_millis()).ok(),
+            ..start
+        };
+        let wanted = || {
+            volumes
+                .iter()
+                .filter(|volume| claims.contains(volume.claim.name.as_str()))
+        };
+        let copies = BTreeSet::from_iter(wanted().map(|volume| volume.node.clone()))
+            .into_iter()
+            .map(|node| {
+                let own = Vec::from_iter(wanted().filter(|volume| volume.node == node).cloned());
+                // A task, so that the node's task is removed also if the caller goes away.
+                sampan_util::task::spawn(
+                    "update-snapshot",
+                    self.clone().copy_on(node, own, start.clone(), wait),
+                )
+            });
+        join_all(copies).await;
+        Ok(true)
+    }
+
+    async fn must_wait(&self, node: &str, notice: &StartNotice) -> Result<bool, Error> {
+        // The restored workloads are recorded before this file goes.
+        if !matches!(
+            disk::exists(&self.server_dir.join(NEW_BRANCH_FILE)),
+            Ok(false)
+        ) {
+            return Ok(true);
+        }
+        let recorded = self
+            .client
+            .get_opt::<ConfigMap>(Some(NAMESPACE), restored::CONFIG_MAP)
+            .await?;
+        let Some(generations) = recorded.and_then(|recorded| recorded.data) else {
+            return Ok(false);
+        };
+        let objects = workloads::list(&self.client, &notice.namespace).await?;
+        Ok(restored::must_wait(notice, node, &objects, &generations))
+    }
+
+    async fn copy_on(self, node: String, volumes: Vec<Volume>, start: ClientStart, wait: Duration) {
+        let action = Action::SnapshotForClient {
+            volumes: names(&volumes),
+            start,
+        };
+        let mut posted = Vec::new();
+        let copied = tokio::time::timeout(wait, self.run(&node, action, &mut posted)).await;
+        for id in posted {
+            // This cancels a copy that would end after the image has started.
+            if let Err(error) = task::remove(&self.client, &node, &id).await {
+                tracing::warn!(%error, node, "cannot remove a volume task");
+            }
+        }
+
+        // The node warns of the copies that it could not take.
+        let Err(failure) = copied.unwrap_or(Err(CopyError::TooSlow)) else {
+            return;
+        };
+        let recorder = Recorder::new(self.client, "volume-backup", "");
+        for Volume { claim, .. } in &volumes {
+            warn_unprotected(
+                &recorder,
+                claim,
+                &format!("claim {} has no snapshot: {failure}", claim.name),
+            );
+        }
+    }
+
+    /// Returns when the node has ended the task. `posted` gets the IDs of the tasks that have to be removed.
+    async fn run(
+        &self,
+        name: &str,
+        action: Action,
+        posted: &mut Vec<String>,
+    ) -> Result<(), CopyError> {
+        let mut changes = Waiter::of::<Node>(&self.client, None, Some(name));
+        self.ready_node(name).await?;
+        // A node reports on all tasks that it understands at once, so the response to a later one shows whether it does.
+        for action in [action, Action::Ping] {
+            posted.push(task::submit(&self.client, name, action, false).await?);
+        }
+        loop {
+            let node = self.ready_node(name).await?;
+            match [&posted[0], &posted[1]].map(|id| task::report(&node, id)) {
+                [
+                    Some(Report {
+                        outcome: Some(outcome),
+                        ..
+                    }),
+                    _,
+                ] => {
+                    return outcome
+                        .error
+                        .map_or(Ok(()), |error| Err(CopyError::Failed(error)));
+                }
+                [None, Some(_)] => return Err(CopyError::OlderNode(name.to_owned())),
+                _ => changes.wait().await,
+            }
+        }
+    }
+
+    async fn ready_node(&self, name: &str) -> Result<Node, CopyError> {
+        let node = self.client.get_opt::<Node>(None, name).await?;
+        node.filter(sampan_client::nodes::is_ready)
+            .ok_or_else(|| CopyError::NotReady(name.to_owned()))
+    }
+}

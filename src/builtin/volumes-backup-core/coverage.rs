@@ -1,0 +1,124 @@
+//! The data that backups leave out. Pure.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use sampan_client::{ObjectKey, pod};
+use sampan_volumes::local_storage::is_ours;
+use sampan_volumes::static_volume::NotCovered;
+use sampan_volumes::{claim_name, static_volume};
+
+use crate::schedule::Frequency;
+
+/// What Pods mount from here is the state of the system, not their data.
+const SYSTEM_PATHS: [&str; 7] = [
+    "/dev",
+    "/proc",
+    "/sys",
+    "/run",
+    "/var/run",
+    "/lib/modules",
+    "/etc/localtime",
+];
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UncoveredData {
+    pub namespace: String,
+    pub description: String,
+}
+
+/// The bound claims whose volumes are not backed up and that have not opted out, and the host paths that Pods may write.
+pub fn uncovered(
+    claims: &[PersistentVolumeClaim],
+    volumes: &[PersistentVolume],
+    pods: &[Pod],
+) -> BTreeSet<UncoveredData> {
+    let claims = claims.iter().filter_map(|claim| {
+        let name = claim
+            .spec
+            .as_ref()?
+            .volume_name
+            .as_ref()
+            .filter(|name| !name.is_empty())?;
+        let key = ObjectKey::of(&claim.metadata);
+        let reason = match volumes
+            .iter()
+            .find(|one| one.metadata.name.as_ref() == Some(name))
+        {
+            Some(volume)
+                if is_ours(volume) || sampan_volumes_replicated::name_in(volume).is_some() =>
+            {
+                return None;
+            }
+            Some(volume) => static_volume::locate(volume).err()?,
+            None => NotCovered::NoDirectory,
+        };
+        (Frequency::of(claim).0 != Frequency::Never).then(|| UncoveredData {
+            description: format!(
+                "claim {} is not backed up: {name} {reason}",
+                claim_name(&key)
+            ),
+            namespace: key.namespace,
+        })
+    });
+    claims
+        .chain(pods.iter().flat_map(writable_host_paths))
+        .collect()
+}
+
+fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
+    let (spec, namespace) = (pod::spec(pod), pod::namespace(pod));
+    spec.volumes.iter().flatten().filter_map(move |volume| {
+        let (source, node) = (volume.host_path.as_ref()?, spec.node_name.as_ref()?);
+        let containers = spec
+            .containers
+            .iter()
+            .chain(spec.init_containers.iter().flatten());
+        let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
+        let is_writable =
+            mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true));
+        let path = Path::new(&source.path);
+        // Desktops mount removable disks below /run/media.
+        let is_system = matches!(source.type_.as_deref(), Some("Socket" | "CharDevice"))
+            || (SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
+                && !path.starts_with("/run/media"));
+        (is_writable && !is_system).then(|| UncoveredData {
+            namespace: namespace.to_owned(),
+            description: format!(
+                "hostPath {} on node {node}, writable in namespace {namespace}, is not backed up",
+                source.path.escape_debug()
+            ),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn other_claims_and_writable_host_paths_are_named_once() {
+        let claims = [("a", "pvc-a", "true"), ("b", "nfs", "true"), ("c", "", "true"), ("d", "cache", "false")].map(|(name, volume, backup)| {
+            let metadata = json!({"namespace": "home", "name": name, "annotations": {"sampan.io/backup": backup}});
+            from_value(json!({"metadata": metadata, "spec": {"volumeName": volume}})).unwrap()
+        });
+        let pods = [("/srv", false), ("/srv", false), ("/music", true), ("/dev/dri", false)].map(|(path, read_only)| {
+            let container = json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v", "readOnly": read_only}]});
+            let spec = json!({"nodeName": "pi", "containers": [container], "volumes": [{"name": "v", "hostPath": {"path": path}}]});
+            from_value(json!({"metadata": {"namespace": "home"}, "spec": spec})).unwrap()
+        });
+        let ours = json!({"metadata": {"name": "pvc-a", "annotations": {"pv.kubernetes.io/provisioned-by": "sampan.io/local-path"}}});
+        let found = uncovered(&claims, &[from_value(ours).unwrap()], &pods);
+        assert_eq!(
+            Vec::from_iter(found.into_iter().map(|one| one.description)),
+            [
+                "claim home/b is not backed up: nfs is not a local-path volume",
+                "hostPath /srv on node pi, writable in namespace home, is not backed up",
+            ]
+        );
+    }
+}

@@ -1,0 +1,112 @@
+//! The decisions that can lose data, as pure functions of what was observed. The operator and the controller carry them out.
+
+use sampan_types::keys;
+
+pub mod apps;
+pub(crate) mod dating;
+pub mod deleted;
+pub mod history;
+pub mod lock;
+pub mod namespace;
+pub mod order;
+pub mod presence;
+pub mod protection;
+pub mod relocate;
+pub mod restore;
+pub mod retention;
+pub mod runs;
+pub mod selection;
+pub mod source;
+#[cfg(test)]
+mod tests;
+pub mod unreadable;
+pub mod users;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    #[error(
+        "the repository holds no {wanted} of claim {claim}{hint}; see `sampan volume snapshots`"
+    )]
+    NoSnapshot {
+        wanted: String,
+        claim: String,
+        hint: String,
+    },
+    #[error(
+        "{count} of the repository's snapshots cannot be read ({ids}), and may be the newest. A restore with --at or --snapshot uses the others; if the damage lasts, move these files out of the repository's directory `snapshots`"
+    )]
+    Unreadable { count: usize, ids: String },
+    #[error(
+        "the repository lists no backup of this cluster, so it may not be the right one or not all there; check it, or run `sampan backup` if it is new"
+    )]
+    ClusterNotListed,
+    #[error(
+        "the repository does not list the last snapshot of claim {claim}; check that it is the right one and all there, or restore another with --at or --snapshot. If that snapshot is lost for good, run `kubectl annotate pv {volume} {annotation}-`",
+        annotation = keys::BACKUP_STATUS
+    )]
+    SnapshotNotListed { claim: String, volume: String },
+    #[error(
+        "the annotation {annotation} of volume {volume} could not be read, so the last snapshot of claim {claim} is unknown; back it up, restore with --at or --snapshot, or run `kubectl annotate pv {volume} {annotation}-`",
+        annotation = keys::BACKUP_STATUS
+    )]
+    StatusLost { claim: String, volume: String },
+    #[error("cannot tell whether {path} exists: {reason}")]
+    UnreadablePath { path: String, reason: String },
+    #[error("the volume's data is in {0}, without a readable record; move that directory back")]
+    UnrecordedTrash(String),
+    #[error(
+        "node {0} does not report its trash, which may hold the data; start it, or `kubectl delete node {0}` if it is gone"
+    )]
+    SilentNode(String),
+    #[error("the repository holds several clusters; choose the last backup of one:{0}")]
+    SeveralClusters(String),
+    #[error(
+        "this cluster was restored, and more than one copy of it has taken backups since; choose one:{0}"
+    )]
+    SeveralBranches(String),
+    #[error("the repository holds no branch {0}; it has:{1}")]
+    NoBranch(String, String),
+    #[error(
+        "the trash holds no volume {volume} of claim {claim}; see `sampan volume trash` and `sampan volume unclaimed`"
+    )]
+    NotInTrash { volume: String, claim: String },
+    #[error("snapshot {0} is incomplete: its backup failed. Add --partial to restore what it has")]
+    Incomplete(String),
+    #[error("--node applies only to a new claim; use `sampan volume move`")]
+    NodeOfExistingClaim,
+    #[error("--path needs an existing claim, or --to-claim")]
+    PathOfDeletedClaim,
+    #[error(
+        "nothing was changed: restore claim {0} by itself first, because its data is in the trash"
+    )]
+    TrashAtRisk(String),
+    #[error(
+        "the deleted data of {claim} is in the trash of node {holder}, not {node}; restore it there with --to-claim or `sampan volume move`, or choose a snapshot with --snapshot"
+    )]
+    TrashElsewhere {
+        claim: String,
+        holder: String,
+        node: String,
+    },
+    #[error("node {0} is not ready: {1}")]
+    NodeLost(String, Box<Self>),
+    #[error(
+        "nothing was moved: --at applies only to a dead node; use `sampan volume restore` after the move"
+    )]
+    TimeOfLiveMove,
+    #[error(
+        "nothing was moved: claim {0} has a static volume, which stays on its node; `sampan volume restore --to-claim NEW --node NODE` makes a copy"
+    )]
+    StaticMove(String),
+    #[error(
+        "claim {0} has a static volume, which cannot take data from the trash; use --snapshot, or --from-trash with --to-claim"
+    )]
+    StaticFromTrash(String),
+    #[error(
+        "the claim has only snapshots that are later, incomplete, or of an earlier volume or another branch; run `sampan volume restore {arguments}`, or `mkdir -p -m 777 {directory}` on that node to start empty"
+    )]
+    NeedsChoice {
+        arguments: String,
+        directory: String,
+    },
+}

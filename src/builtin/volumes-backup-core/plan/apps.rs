@@ -1,0 +1,141 @@
+//! Sorts workloads and claims into apps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sampan_api::json::Json as _;
+use sampan_client::ObjectKey;
+use sampan_types::app::{App, AppKind, volume_title, workload_of};
+use serde_json::Value;
+
+use crate::update::undo::UndoSubject;
+use crate::update::workload;
+
+#[derive(Debug, Clone)]
+pub struct AppContents {
+    pub app: App,
+    /// Each as `KIND/NAME`.
+    pub workloads: BTreeSet<String>,
+    /// By their names: what the owner calls them. One that a workload names may have been deleted.
+    pub claims: BTreeMap<String, String>,
+    /// The claims that a workload can write to.
+    pub written: BTreeSet<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum LookupError {
+    #[error(
+        "there is no app {0:?}; see `sampan app list`. `sampan restore --namespace NAMESPACE` brings back one that was deleted"
+    )]
+    Unknown(String),
+    #[error("several apps have that name; use one of these: {0}")]
+    Ambiguous(String),
+}
+
+impl AppContents {
+    pub fn claim_keys(&self) -> Vec<ObjectKey> {
+        self.claims
+            .keys()
+            .map(|name| ObjectKey::new(&self.app.namespace, name))
+            .collect()
+    }
+
+    /// The title of a claim that is given as `NAMESPACE/NAME`, if that is one of this app.
+    pub fn title_of(&self, claim: &str) -> Option<&String> {
+        self.claims
+            .get(claim.strip_prefix(&self.app.namespace)?.strip_prefix('/')?)
+    }
+
+    pub fn is_subject(&self, subject: &UndoSubject) -> bool {
+        match subject {
+            UndoSubject::Workload(name) => self.workloads.contains(name),
+            UndoSubject::Claim(name) => self.claims.contains_key(name),
+            UndoSubject::Project => self.app.kind == AppKind::ComposeProject,
+            UndoSubject::App(app, _) => self.app == *app,
+        }
+    }
+
+    /// The app of this name. A workload needs its kind only beside a namesake in its namespace.
+    pub fn find(mut all: Vec<Self>, name: &str) -> Result<Self, LookupError> {
+        let is_exact = |found: &Self| found.app.name.eq_ignore_ascii_case(name);
+        let exact = Vec::from_iter(
+            all.iter()
+                .filter(|found| is_exact(found))
+                .map(|found| found.app.namespace.clone()),
+        );
+        all.retain(|found| {
+            is_exact(found)
+                || (found.app.title().eq_ignore_ascii_case(name)
+                    && !exact.contains(&found.app.namespace))
+        });
+        if all.len() > 1 {
+            return Err(LookupError::Ambiguous(
+                Vec::from_iter(
+                    all.iter()
+                        .map(|found| format!("`{}`", found.app.arguments())),
+                )
+                .join(", "),
+            ));
+        }
+        all.pop()
+            .ok_or_else(|| LookupError::Unknown(name.to_owned()))
+    }
+}
+
+/// A claim belongs to the apps that mount it, and to the project or release that has created it.
+pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<AppContents> {
+    let title = |claim: &Value| {
+        volume_title(
+            claim,
+            namespaces
+                .iter()
+                .find(|namespace| namespace.name() == claim.namespace())
+                .unwrap_or(&Value::Null),
+        )
+    };
+    let empty = |app: &App| AppContents {
+        app: app.clone(),
+        workloads: BTreeSet::new(),
+        claims: BTreeMap::new(),
+        written: BTreeSet::new(),
+    };
+    let mut apps = BTreeMap::new();
+    // Only a Compose service runs again after its Job has ended.
+    let is_current = |object: &&Value| {
+        workload::is_top(object)
+            && (!workload::has_ended(object) || workload::is_of_project(object))
+    };
+    for object in workloads.iter().filter(is_current) {
+        let contents = apps.entry(App::of(object)).or_insert_with_key(empty);
+        contents.workloads.insert(workload_of(object));
+        for name in workload::pod_spec(object)
+            .list("volumes")
+            .iter()
+            .filter_map(|volume| volume.at("persistentVolumeClaim.claimName").as_str())
+        {
+            contents
+                .claims
+                .entry(name.to_owned())
+                .or_insert_with(|| name.to_owned());
+        }
+        for claim in claims.iter().filter(|claim| {
+            claim.namespace() == object.namespace() && workload::uses_claim(object, claim.name())
+        }) {
+            contents
+                .claims
+                .insert(claim.name().to_owned(), title(claim));
+            contents.written.extend(
+                workload::writes_to_claim(object, claim.name()).then(|| claim.name().to_owned()),
+            );
+        }
+    }
+    for claim in claims
+        .iter()
+        .filter(|claim| App::of(claim).kind != AppKind::Workload)
+    {
+        apps.entry(App::of(claim))
+            .or_insert_with_key(empty)
+            .claims
+            .insert(claim.name().to_owned(), title(claim));
+    }
+    apps.into_values().collect()
+}

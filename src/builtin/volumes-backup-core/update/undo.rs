@@ -1,0 +1,594 @@
+//! Decides which update an undo takes back, on which volumes, and to which images. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_types::app::App;
+use sampan_types::keys::BACKUP_BEFORE_UPDATES;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::ContainerImage;
+use super::record::{Attempt, ImageRecord, Update, UpdateKind, runs};
+use super::workload::{self, Images};
+
+/// If the steps of one update are further apart, as on the replicas of a StatefulSet, the owner has to name the copy. So no undo
+/// goes back for weeks by default. This is all that dates decide.
+const MAX_UNNAMED_SPAN: SignedDuration = SignedDuration::from_hours(24);
+const UNRECORDED: &str = "its node has recorded none";
+
+/// Whose update is undone, within a namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum UndoSubject {
+    /// `KIND/NAME`.
+    Workload(String),
+    Claim(String),
+    Project,
+    /// With the `KIND/NAME` of those of its workloads that go back.
+    App(App, BTreeSet<String>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum UpdateChoice {
+    Last,
+    /// The last undo.
+    Redo,
+    /// By a prefix of its ID.
+    Named(String),
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UndoError {
+    #[error(
+        "there is no update to undo: this data records no snapshot from before one. `sampan app snapshots` lists all, and `sampan app restore` returns to a backup"
+    )]
+    NoUpdate,
+    #[error("no update with a snapshot has the ID {0:?}; without --before, the command lists them")]
+    UnknownUpdate(String),
+    #[error("the last change was no undo, so there is nothing to redo")]
+    NoUndo,
+    #[error(
+        "the update to {image} has no snapshot, and may not have started; --before {id:.8} returns to the data of before the update {versions}"
+    )]
+    Unrecorded {
+        image: String,
+        id: String,
+        versions: String,
+    },
+    #[error(
+        "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, add `--exclude {claim}`, or annotate it with {BACKUP_BEFORE_UPDATES}=false"
+    )]
+    NoSnapshot { claim: String, reason: String },
+    #[error(
+        "{workload} got the same update, and claim {claim} is shared between apps; add `--include {claim}` to take all of them back"
+    )]
+    UpdatedTogether { claim: String, workload: String },
+    #[error(
+        "claim {claim} has no snapshot from before the update: {reason}. To go on and leave its data as it is now, add `--exclude {claim}`"
+    )]
+    MissingCopy { claim: String, reason: String },
+    #[error(
+        "the snapshot of claim {0} is live, so its files may not fit together. Add `--include {0}` to use it, or `--exclude {0}` to leave its data as it is now"
+    )]
+    LiveCopy(String),
+    #[error(
+        "the new version first ran at {began:.0}, over a day before the update's last step. --before {first:.8} returns to before it had run, and --before {last:.8} to before that step"
+    )]
+    OldCopy {
+        began: Timestamp,
+        first: String,
+        last: String,
+    },
+    #[error(
+        "claim {claim} got this update over a day apart from the others; --before {id:.8} takes it back all the same, and `--exclude {claim}` leaves it"
+    )]
+    FarApart { claim: String, id: String },
+    #[error(
+        "{workload} may have got a newer image under the same tag, which has no snapshot; --before {id:.8} returns to {time:.0}, before the last recorded update"
+    )]
+    MovedTag {
+        workload: String,
+        id: String,
+        time: Timestamp,
+    },
+    #[error(
+        "the last update of {workload} has no snapshot; --before {id:.8} returns to {time:.0}, before an earlier update"
+    )]
+    LaterUpdate {
+        workload: String,
+        id: String,
+        time: Timestamp,
+    },
+    #[error("that undo left claim {0} out; to take it back now, add --before")]
+    LeftOutBefore(String),
+    #[error(
+        "node {node} is not ready, and its Pod {pod} may still write. Start the node, or once it is off for certain, run `sampan kubectl delete pod {pod} -n {namespace} --force`"
+    )]
+    DeadNode {
+        node: String,
+        pod: String,
+        namespace: String,
+    },
+    #[error("a node reports a malformed image for {0}")]
+    MalformedImage(String),
+    #[error(
+        "a node reports that {key} ran {image}, but no revision names that repository; if it is right, run `{command}`"
+    )]
+    ForeignImage {
+        key: String,
+        image: String,
+        command: String,
+    },
+    #[error(
+        "that snapshot is from before an update of {workload}, which would keep its new image; use `sampan app undo {app}`"
+    )]
+    OfOtherWorkload { workload: String, app: String },
+    #[error("{0} would repeat the update; first revert the image there")]
+    ForeignOwner(String),
+    #[error("{0} is paused; first run `kubectl rollout resume`")]
+    Paused(String),
+    #[error(
+        "nothing was changed: --exclude {0:?} names no workload or volume of this undo; see `sampan app list`"
+    )]
+    UnknownExclusion(String),
+    #[error("there is no {name} in namespace {namespace}")]
+    NoSubject { name: String, namespace: String },
+    #[error(
+        "{0} writes to no volume, and so has no snapshot; `helm rollback` or `kubectl rollout undo` brings back its images"
+    )]
+    AppWithoutVolume(String),
+    #[error(
+        "{0} has no claim, and so no snapshot; `kubectl rollout undo` brings back its images, and `sampan app undo` also the data of its app"
+    )]
+    WorkloadWithoutClaim(String),
+    #[error("{0} is a Compose service; run `sampan compose undo` in its project's directory")]
+    ComposeService(String),
+}
+
+/// What is known of one of the subject's claims.
+#[derive(Debug, Clone, Default)]
+pub struct ClaimRecord {
+    pub claim: String,
+    pub has_opted_out: bool,
+    /// Another app can write to it, and the owner has not named it.
+    pub is_shared: bool,
+    pub record: ImageRecord,
+}
+
+/// A container's way back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageRevert {
+    pub from: ContainerImage,
+    pub to: ContainerImage,
+}
+
+impl ImageRevert {
+    /// What the manifest gets. An import that has lost its name to the new version has only its ID.
+    pub fn reference(&self) -> String {
+        let pinned = self.to.pinned();
+        // After an undo, the ID that runs does not tell which version has the name.
+        let may_have_moved =
+            is_digest(&self.from.name) && self.to.digest.is_empty() && !self.to.id.is_empty();
+        if (pinned == self.from.name || may_have_moved) && !self.to.is_same(&self.from) {
+            return self.to.id.clone();
+        }
+        pinned
+    }
+
+    /// A node has reported all of it, and it ends up in manifests and in the lines of annotations.
+    pub fn is_well_formed(&self, key: &str) -> bool {
+        let reference = self.reference();
+        let text = format!("{key}{reference}{}{}", self.from.name, self.from.id);
+        text.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@[]".contains(&byte))
+            && !reference.is_empty()
+            && reference
+                .split_once('@')
+                .is_none_or(|(_, digest)| is_digest(digest))
+    }
+
+    /// Whether it would pull from a repository that none of the workload's `named` images has.
+    pub fn is_foreign(&self, named: &[ContainerImage]) -> bool {
+        let target = ContainerImage::named(&self.reference());
+        // Without a workload, `compose up` replaces only the image `from`.
+        let mut known = named.iter().chain(named.is_empty().then_some(&self.from));
+        !is_digest(&target.name) && !known.any(|image| image.shares_repository(&target))
+    }
+
+    /// Whether the earlier image is among the `names` in a Node's status.
+    pub fn is_listed(&self, names: &[String]) -> bool {
+        let reference = self.reference();
+        let end = reference.rsplit('@').next().unwrap_or_default();
+        names.iter().any(|name| name.ends_with(end))
+    }
+}
+
+fn is_digest(text: &str) -> bool {
+    let hex = text.strip_prefix("sha256:").unwrap_or_default();
+    !hex.is_empty() && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// All that an undo does. The hold stores it, so that an interrupted undo continues with the same plan.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UndoPlan {
+    /// By claim: the update whose snapshot it gets.
+    pub updates: BTreeMap<String, Update>,
+    /// By `KIND/NAME/CONTAINER`.
+    pub images: BTreeMap<String, ImageRevert>,
+    /// The Jobs that replace those of a Compose project, whose images are immutable.
+    pub jobs: Vec<Value>,
+    /// The claims that stay as they are for the sake of other apps.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub shared: BTreeSet<String>,
+    /// The app's other claims that stay as the update left them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub left_out: BTreeSet<String>,
+    /// What the owner has asked for. Versions before 0.7 stored none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub choice: Option<UpdateChoice>,
+}
+
+impl UndoPlan {
+    /// The ID by which `--before` names it.
+    pub fn id(&self) -> &str {
+        self.updates.values().next().map_or("", |update| &update.id)
+    }
+
+    fn is_redo(&self) -> bool {
+        match &self.choice {
+            Some(choice) => *choice == UpdateChoice::Redo,
+            None => self
+                .updates
+                .values()
+                .any(|update| update.kind == UpdateKind::Undo),
+        }
+    }
+
+    /// Whether a command with this choice has nothing left to do after it.
+    pub fn serves(&self, choice: &UpdateChoice) -> bool {
+        match choice {
+            UpdateChoice::Last => !self.is_redo(),
+            UpdateChoice::Redo => self.is_redo(),
+            UpdateChoice::Named(id) => self
+                .updates
+                .values()
+                .any(|update| update.id.starts_with(id)),
+        }
+    }
+
+    /// What it has done, for the command's last line.
+    pub fn summary(&self) -> String {
+        let what = if self.updates.is_empty() {
+            "images"
+        } else {
+            "images and data"
+        };
+        let mut summary = if self.is_redo() {
+            format!("The {what} from before the undo are back.")
+        } else {
+            format!("The earlier {what} are back.")
+        };
+        for claim in &self.shared {
+            summary += &format!(" The shared claim {claim} was left as it is.");
+        }
+        for claim in &self.left_out {
+            summary += &format!(" Claim {claim} stays as the update left it.");
+        }
+        summary
+    }
+
+    pub fn reverts_workload(&self, name: &str) -> bool {
+        self.images.keys().any(|key| workload::of_key(key) == name)
+    }
+
+    /// Fails if one of the `written` claims would keep the new version's data without the owner's decision.
+    pub fn check_covers(
+        &self,
+        claims: &[ClaimRecord],
+        written: &BTreeSet<String>,
+    ) -> Result<(), UndoError> {
+        let is_update = self
+            .updates
+            .values()
+            .any(|update| update.kind == UpdateKind::Update);
+        let undecided = claims
+            .iter()
+            .filter(|claim| is_update && !claim.has_opted_out && !claim.is_shared);
+        match undecided
+            .map(|known| &known.claim)
+            .find(|claim| written.contains(*claim) && !self.updates.contains_key(*claim))
+        {
+            Some(claim) => Err(UndoError::MissingCopy {
+                claim: claim.clone(),
+                reason: UNRECORDED.to_owned(),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether the Pod or workload had other images.
+    pub fn revert(&self, object: &mut Value) -> bool {
+        workload::set_images(object, |key, _| {
+            self.images.get(key).map(ImageRevert::reference)
+        })
+    }
+}
+
+impl UndoSubject {
+    pub fn has(&self, key: &str) -> bool {
+        match self {
+            Self::Workload(name) => workload::of_key(key) == name,
+            Self::App(_, workloads) => workloads.contains(workload::of_key(key)),
+            Self::Claim(_) | Self::Project => true,
+        }
+    }
+}
+
+/// The subject's updates on one volume, the newest first. A rollback has left the data of the update before it.
+pub fn candidates<'a>(record: &'a ImageRecord, subject: &UndoSubject) -> Vec<&'a Update> {
+    // A Job may have run the migration before the workload got its image.
+    let concerns = |update: &Update| {
+        let mut own = update.before.iter().filter(|(key, _)| subject.has(key));
+        update.kind == UpdateKind::Undo
+            || update.changes().any(|(key, _)| subject.has(key))
+            || own.any(|(_, old)| {
+                update
+                    .changes()
+                    .any(|(key, new)| workload::runs_once(key) && new.shares_repository(old))
+            })
+    };
+    let all = record.updates.iter().rev();
+    all.filter(|update| {
+        matches!(update.kind, UpdateKind::Update | UpdateKind::Undo) && concerns(update)
+    })
+    .collect()
+}
+
+/// Whether an undo has returned to the version of the last update before it.
+pub fn is_redo(undo: &Update, claims: &[ClaimRecord], subject: &UndoSubject) -> bool {
+    let mut updates = claims.iter().filter_map(|claim| {
+        candidates(&claim.record, subject)
+            .into_iter()
+            .skip_while(|update| update.id != undo.id)
+            .find(|update| update.kind == UpdateKind::Update)
+    });
+    updates.any(|last| {
+        undo.changes().any(|(key, image)| {
+            runs(&last.after, key, image)
+                && last
+                    .previous(key, image)
+                    .is_some_and(|old| !old.is_same(image))
+        })
+    })
+}
+
+/// `live` are the images that the namespace's workloads name now. `None` if the last update is undone already.
+pub fn plan(
+    claims: &[ClaimRecord],
+    live: &Images,
+    subject: &UndoSubject,
+    choice: &UpdateChoice,
+) -> Result<Option<UndoPlan>, UndoError> {
+    let covered = claims.iter().filter(|claim| !claim.has_opted_out);
+    let chosen = covered.filter_map(|claim| {
+        candidates(&claim.record, subject)
+            .into_iter()
+            .find(|update| match choice {
+                UpdateChoice::Named(id) => update.id.starts_with(id),
+                UpdateChoice::Last | UpdateChoice::Redo => true,
+            })
+            .map(|update| (claim, update))
+    });
+    // The record of a shared claim also has the changes of other apps.
+    let (_, lead) = chosen
+        .max_by_key(|(claim, update)| {
+            (
+                !claim.is_shared,
+                !is_superseded(update, claims, subject),
+                update.time,
+            )
+        })
+        .ok_or_else(|| match choice {
+            UpdateChoice::Named(id) => UndoError::UnknownUpdate(id.clone()),
+            UpdateChoice::Last | UpdateChoice::Redo => UndoError::NoUpdate,
+        })?;
+    match (choice, lead.kind) {
+        (UpdateChoice::Named(_), _) => {}
+        (UpdateChoice::Last, UpdateKind::Undo) if !is_redo(lead, claims, subject) => {
+            return check_is_last(lead, live, subject).map(|()| None);
+        }
+        (UpdateChoice::Redo, UpdateKind::Update) => return Err(UndoError::NoUndo),
+        _ => check_is_last(lead, live, subject)?,
+    }
+
+    // Decided once, so that all volumes return to one instant.
+    let records = claims.iter().flat_map(|claim| &claim.record.updates);
+    let first_step = records
+        .filter(|update| update.id == lead.id && *choice == UpdateChoice::Last)
+        .find_map(|update| match &update.attempt {
+            Attempt::Continues(id) => Some(id),
+            Attempt::First | Attempt::Repeat => None,
+        });
+
+    let is_app = matches!(subject, UndoSubject::App(..));
+    let mut plan = UndoPlan {
+        choice: Some(choice.clone()),
+        ..UndoPlan::default()
+    };
+    let mut updated_on_shared = Vec::new();
+    for ClaimRecord {
+        claim,
+        record,
+        is_shared,
+        ..
+    } in claims.iter().filter(|claim| !claim.has_opted_out)
+    {
+        let update = counterpart(&candidates(record, subject), lead);
+        if *is_shared {
+            let images = update
+                .into_iter()
+                .flat_map(|update| reverts(update, &record.images, live));
+            for (key, revert) in images.filter(|(key, _)| subject.has(key)) {
+                plan.images.entry(key).or_insert(revert);
+            }
+            plan.shared.insert(claim.clone());
+            let changed = update.into_iter().flat_map(Update::changes);
+            updated_on_shared.extend(changed.map(|(key, _)| (claim, key)));
+            continue;
+        }
+
+        let missing = |reason: &str| {
+            let claim = claim.clone();
+            let reason = reason.to_owned();
+            if is_app {
+                UndoError::MissingCopy { claim, reason }
+            } else {
+                UndoError::NoSnapshot { claim, reason }
+            }
+        };
+        let Some(update) = update else {
+            let mut changes = lead
+                .changes()
+                .filter(|(key, _)| lead.before.contains_key(*key));
+            if (is_app && lead.kind == UpdateKind::Update)
+                || changes.any(|(key, image)| runs(&record.images, key, image))
+            {
+                return Err(missing(UNRECORDED));
+            }
+            continue;
+        };
+        let first = record
+            .updates
+            .iter()
+            .find(|first| Some(&first.id) == first_step);
+        if first.is_none() && first_step.is_some() && !update.attempt.is_first() {
+            let later = &update.id;
+            return Err(missing(&format!(
+                "the new version had already run; --before {later:.8} returns to a later snapshot"
+            )));
+        }
+        let last = update;
+        let update = first.unwrap_or(last);
+        if let Some(reason) = &update.failure {
+            return Err(missing(reason));
+        }
+        let is_far = |one: &Update, other: &Update| {
+            !matches!(choice, UpdateChoice::Named(_))
+                && one.time.duration_since(other.time).abs() > MAX_UNNAMED_SPAN
+        };
+        if is_far(update, last) {
+            return Err(UndoError::OldCopy {
+                began: update.time,
+                first: update.id.clone(),
+                last: last.id.clone(),
+            });
+        }
+        if last.id != lead.id && is_far(last, lead) {
+            return Err(UndoError::FarApart {
+                claim: claim.clone(),
+                id: lead.id.clone(),
+            });
+        }
+        plan.images.extend(reverts(update, &record.images, live));
+        plan.updates.insert(claim.clone(), update.clone());
+    }
+
+    plan.images.retain(|key, _| !is_app || subject.has(key));
+    // Half of a joint update would leave two versions on the migrated data.
+    for (claim, key) in updated_on_shared {
+        if live.contains_key(key)
+            && !subject.has(key)
+            && !workload::runs_once(key)
+            && !plan.images.contains_key(key)
+        {
+            return Err(UndoError::UpdatedTogether {
+                claim: claim.clone(),
+                workload: workload::of_key(key).to_owned(),
+            });
+        }
+    }
+    Ok(Some(plan))
+}
+
+/// Whether a manifest that has `name` may mean this version.
+pub fn is_named(image: &ContainerImage, name: &str) -> bool {
+    image.is_same(&ContainerImage::named(name)) || image.id == name
+}
+
+/// An earlier update's snapshot must not stand in for that of one which no node has recorded.
+fn check_is_last(lead: &Update, live: &Images, subject: &UndoSubject) -> Result<(), UndoError> {
+    for (key, image) in live
+        .iter()
+        .filter(|(key, _)| subject.has(key) && lead.after.contains_key(*key))
+    {
+        let mut known = lead.after.values().chain(lead.before.get(key));
+        // A container behind an init container that fails has not started yet.
+        let is_waiting = !lead.pod.is_empty()
+            && lead.changes().all(|(changed, _)| changed != key)
+            && lead
+                .changes()
+                .any(|(changed, _)| workload::of_key(changed) == workload::of_key(key));
+        if !is_waiting && !known.any(|known| is_named(known, &image.name)) {
+            return Err(UndoError::Unrecorded {
+                image: image.to_string(),
+                id: lead.id.clone(),
+                versions: lead.versions(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Whether some volume has had a later update than this one: after it, or from its version on.
+fn is_superseded(update: &Update, claims: &[ClaimRecord], subject: &UndoSubject) -> bool {
+    claims.iter().any(|claim| {
+        let all = candidates(&claim.record, subject);
+        let goes_on = |newest: &&Update| {
+            newest.changes().any(|(key, _)| {
+                update.changes_container(key)
+                    && newest
+                        .before
+                        .get(key)
+                        .is_some_and(|old| runs(&update.after, key, old))
+            })
+        };
+        all.iter().skip(1).any(|earlier| earlier.id == update.id)
+            || all.first().is_some_and(goes_on)
+    })
+}
+
+/// The same update on another volume: taken together with it, or when the rollout reached that replica.
+fn counterpart<'a>(updates: &[&'a Update], lead: &Update) -> Option<&'a Update> {
+    let together = updates.iter().find(|update| update.id == lead.id);
+    let in_turn = updates.first().filter(|update| {
+        update.kind == lead.kind
+            && update.changes().any(|(key, image)| {
+                runs(&lead.after, key, image) && !runs(&lead.before, key, image)
+            })
+    });
+    together.or(in_turn).copied()
+}
+
+/// Every container of the volume returns to what it ran on the snapshot's data, also one that has yet to start its new image.
+fn reverts(update: &Update, last_run: &Images, live: &Images) -> BTreeMap<String, ImageRevert> {
+    let revert = |(key, updated): (&String, &ContainerImage)| {
+        let to = update.previous(key, updated)?;
+        let ran = last_run
+            .get(key)
+            .into_iter()
+            .chain([updated])
+            .find(|image| !image.is_same(to));
+        let named = live.get(key).filter(|image| !is_named(to, &image.name));
+        let from = ran.or(named)?.clone();
+        Some((
+            key.clone(),
+            ImageRevert {
+                from,
+                to: to.clone(),
+            },
+        ))
+    };
+    update.after.iter().filter_map(revert).collect()
+}

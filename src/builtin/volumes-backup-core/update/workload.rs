@@ -1,0 +1,196 @@
+//! Names the containers of workloads across their rollouts, and reads and sets their images. Pure.
+
+use std::collections::BTreeMap;
+
+use sampan_api::json::Json as _;
+use sampan_types::app::workload_of;
+use sampan_types::keys;
+use sampan_util::text::{bounded, shell_word};
+use serde_json::Value;
+
+use super::ContainerImage;
+
+/// The kinds of workloads, each before those that it makes.
+pub const KINDS: [&str; 7] = [
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "CronJob",
+    "ReplicaSet",
+    "Job",
+    "Pod",
+];
+pub(crate) const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
+const MAX_NAME_BYTES: usize = 253;
+
+/// Images by `KIND/NAME/CONTAINER`, within one namespace.
+pub type Images = BTreeMap<String, ContainerImage>;
+
+/// The `KIND/NAME` in a key of [`Images`].
+pub fn of_key(key: &str) -> &str {
+    key.rsplit_once('/').unwrap_or_default().0
+}
+
+/// Whether a key of [`Images`] is of a Job or a bare Pod, as migrations are.
+pub(crate) fn runs_once(key: &str) -> bool {
+    key.starts_with("Job/") || key.starts_with("Pod/")
+}
+
+pub fn is_of_project(object: &Value) -> bool {
+    object["metadata"]["labels"][keys::COMPOSE_PROJECT].is_string()
+}
+
+fn spec_pointer(object: &Value) -> &'static str {
+    match object.text("kind") {
+        "Pod" => "/spec",
+        "CronJob" => "/spec/jobTemplate/spec/template/spec",
+        _ => "/spec/template/spec",
+    }
+}
+
+pub(crate) fn pod_spec(object: &Value) -> &Value {
+    object.pointer(spec_pointer(object)).unwrap_or(&Value::Null)
+}
+
+/// The images that these Pods or workloads name.
+pub fn images<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Images {
+    let mut images = Images::new();
+    for object in objects {
+        for container in CONTAINER_LISTS
+            .iter()
+            .flat_map(|list| pod_spec(object).list(list))
+        {
+            let key = format!("{}/{}", workload_of(object), container.text("name"));
+            images.insert(key, ContainerImage::named(container.text("image")));
+        }
+    }
+    images
+}
+
+/// Gives containers the image that `choose` returns for their key and their present image. Returns whether any has changed.
+pub fn set_images(object: &mut Value, choose: impl Fn(&str, &str) -> Option<String>) -> bool {
+    let workload = workload_of(object);
+    let mut is_changed = false;
+    for list in CONTAINER_LISTS {
+        let pointer = format!("{}/{list}", spec_pointer(object));
+        let containers = object.pointer_mut(&pointer).and_then(Value::as_array_mut);
+        for container in containers.into_iter().flatten() {
+            let key = format!("{workload}/{}", container.text("name"));
+            let present = container.text("image");
+            if let Some(image) = choose(&key, present).filter(|image| image != present) {
+                container["image"] = image.into();
+                // The node has kept that version, and the registry may not have.
+                if container["imagePullPolicy"] == "Always" {
+                    container["imagePullPolicy"] = "IfNotPresent".into();
+                }
+                is_changed = true;
+            }
+        }
+    }
+    is_changed
+}
+
+pub fn uses_claim(object: &Value, claim: &str) -> bool {
+    !volumes_with_claim(object, claim).is_empty()
+}
+
+/// Whether a Pod or a workload has a volume that records its images.
+pub fn has_claim(object: &Value) -> bool {
+    let mut volumes = pod_spec(object).list("volumes").iter();
+    !object.list("spec.volumeClaimTemplates").is_empty()
+        || volumes.any(|volume| volume["persistentVolumeClaim"].is_object())
+}
+
+/// The names of the volumes by which a Pod or workload can mount a claim.
+pub(crate) fn volumes_with_claim<'a>(object: &'a Value, claim: &str) -> Vec<&'a str> {
+    let is_made_from = |template: &&str| {
+        let ordinal = claim.strip_prefix(&format!("{template}-{}-", object.name()));
+        ordinal.is_some_and(|ordinal| ordinal.parse::<u32>().is_ok())
+    };
+    let volumes = pod_spec(object).list("volumes").iter();
+    let named = volumes.filter(|volume| volume.text("persistentVolumeClaim.claimName") == claim);
+    let templates = object
+        .list("spec.volumeClaimTemplates")
+        .iter()
+        .map(Value::name);
+    named
+        .map(|volume| volume.text("name"))
+        .chain(templates.filter(is_made_from))
+        .collect()
+}
+
+/// Whether a Pod or a Job has run to its end.
+pub fn has_ended(object: &Value) -> bool {
+    object
+        .holds("Complete")
+        .or(object.holds("Failed"))
+        .is_some()
+        || ["Succeeded", "Failed"].contains(&object.text("status.phase"))
+}
+
+/// What to do first about the tool that would apply the update again.
+pub fn advice(object: &Value) -> Option<String> {
+    let label = |key: &str| object["metadata"]["labels"][key].as_str();
+    let word = |text: &str| shell_word(&bounded(text.trim_start_matches('-'), MAX_NAME_BYTES));
+    for (group, kind) in [("helm", "helmrelease"), ("kustomize", "kustomization")] {
+        let flux = |field| label(&format!("{group}.toolkit.fluxcd.io/{field}"));
+        if let Some((name, namespace)) = flux("name").map(word).zip(flux("namespace").map(word)) {
+            return Some(format!(
+                "Flux would repeat the update: first run `flux suspend {kind} {name} -n {namespace}`, and revert the change in Git before you resume"
+            ));
+        }
+    }
+
+    let tracked = object.annotation("argocd.argoproj.io/tracking-id");
+    let tracked = tracked.and_then(|id| id.split(':').next());
+    if let Some(app) = tracked.or(label("argocd.argoproj.io/instance")).map(word) {
+        return Some(format!(
+            "Argo CD would repeat the update: first run `argocd app set {app} --sync-policy none`, and revert the change in Git before you sync"
+        ));
+    }
+    let release = word(object.annotation("meta.helm.sh/release-name")?);
+    Some(format!(
+        "Helm's release keeps the update: first run `helm rollback {release} -n {}`, or revert its HelmChart",
+        object.namespace()
+    ))
+}
+
+/// Whether no other workload has made it.
+pub fn is_top(object: &Value) -> bool {
+    workload_of(object) == format!("{}/{}", object.text("kind"), object.name())
+}
+
+/// Whether a container of a Pod or workload can write to a claim.
+pub fn writes_to_claim(object: &Value, claim: &str) -> bool {
+    let spec = pod_spec(object);
+    let mut names = volumes_with_claim(object, claim);
+    names.retain(|name| {
+        !spec.list("volumes").iter().any(|volume| {
+            volume["name"] == *name && volume["persistentVolumeClaim"]["readOnly"] == true
+        })
+    });
+    let containers = CONTAINER_LISTS.iter().flat_map(|list| spec.list(list));
+    containers
+        .flat_map(|container| container.list("volumeMounts"))
+        .any(|mount| names.contains(&mount.text("name")) && mount["readOnly"] != true)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn advice_quotes_the_names_of_other_tools() {
+        for key in [
+            "argocd.argoproj.io/tracking-id",
+            "meta.helm.sh/release-name",
+        ] {
+            let object = json!({"metadata": {"annotations": {key: "--a $(reboot)\n"}}});
+            let advice = advice(&object).unwrap();
+            assert!(advice.contains(" 'a $(reboot) ' "), "{advice}");
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! The gate that every image passes before it starts on a volume: it lets it start, takes a copy first, or has it wait.
+//!
+//! For the Pod's own volumes it needs no server, because an agent keeps its Pods, claims and volumes in its offline cache.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use sampan_client::{Lister, ObjectKey, pod};
+use sampan_kubelet::updates::{ContainerImage, ImageUse, NewerData, RunKind, UpdateHook};
+use sampan_types::app::workload_of;
+use sampan_types::backup::UNPROTECTED;
+use sampan_volumes::claims_in_use;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::update::client::{LeftBehind, Notify, StartNotice};
+use sampan_volumes_backup_core::update::gate::ContainerStart;
+use sampan_volumes_backup_core::update::max_pause;
+use sampan_volumes_backup_core::update::record::Update;
+use sampan_volumes_backup_core::update::workload::Images;
+use sampan_volumes_backup_repository::control::Control;
+use tokio::time::{timeout, timeout_at};
+
+use crate::local_copy::Upload;
+use crate::unprotected::UnprotectedUpdate;
+use crate::update::{COPY_TIMEOUT, UpdateGuard, last_copy, lock_namespace};
+use crate::update_client::QUESTION_TIMEOUT;
+
+/// How long a new image waits at most for its copy.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// For a claim and then its volume, each of which the offline cache gives after 5 s.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+const TURNED_OFF: &str = "snapshots before updates were off; see `sampan backup setup --help`";
+
+/// A claim with its directory.
+type MountedClaim = (ObjectKey, PathBuf);
+
+/// What the kubelet asks before it starts a container.
+pub struct UpdateGate {
+    pub guard: UpdateGuard,
+    /// The node's Pods, as the kubelet knows them.
+    pub pods: Lister<Pod>,
+    pub notify: Notify,
+}
+
+impl UpdateGate {
+    pub fn into_hook(self) -> UpdateHook {
+        let gate = Arc::new(self);
+        Arc::new(move |image_use: ImageUse| {
+            let gate = Arc::clone(&gate);
+            Box::pin(async move {
+                let (own, started) = (Arc::clone(&gate), image_use.clone());
+                // A task, so that the copy keeps its lock if the Pod is deleted meanwhile.
+                let task = sampan_util::task::spawn("update-snapshot", async move {
+                    let passed = own.pass(&started).await;
+                    passed.unwrap_or_else(|error| {
+                        own.report_unchecked(&started, &format!("{error:#}"));
+                        Ok(())
+                    })
+                });
+                match timeout(START_TIMEOUT, task).await {
+                    Ok(Ok(Some(verdict))) => verdict,
+                    _ => {
+                        gate.report_unchecked(&image_use, "a disk does not respond");
+                        Ok(())
+                    }
+                }
+            })
+        })
+    }
+
+    /// The container starts all the same, since an app must not stay down for the sake of its undo.
+    fn report_unchecked(&self, image_use: &ImageUse, reason: &str) {
+        let message = format!(
+            "cannot record the image of container {}, so an update cannot be undone: {reason}",
+            image_use.container
+        );
+        tracing::warn!("{message}");
+        self.guard
+            .recorder()
+            .warning(&*image_use.pod, UNPROTECTED, message);
+    }
+
+    async fn pass(&self, image_use: &ImageUse) -> anyhow::Result<Result<(), NewerData>> {
+        let deadline = Instant::now() + COPY_TIMEOUT;
+        let start = ContainerStart {
+            key: format!("{}/{}", owner_of(&image_use.pod), image_use.container),
+            image: image_use.image.clone(),
+            pod: pod::uid(&image_use.pod).to_owned(),
+            run: image_use.run,
+        };
+        let namespace = pod::namespace(&image_use.pod);
+        let claims = image_use.claims.iter();
+        let claims = Vec::from_iter(
+            claims.map(|(name, path)| (ObjectKey::new(namespace, name), path.clone())),
+        );
+
+        if let Some(newer) = self.newer_data(image_use, &start, &claims).await? {
+            return Ok(Err(newer));
+        }
+        self.detect_retry(image_use, &start, &claims).await?;
+        let is_update = self.cover_own(&start, claims, deadline).await?;
+        self.guard
+            .cover_app(&self.notify, image_use, &start, is_update, deadline)
+            .await?;
+        Ok(Ok(()))
+    }
+
+    /// Asks a server about an image that the data has left behind, because only that can tell a restore from a rollback.
+    async fn newer_data(
+        &self,
+        image_use: &ImageUse,
+        start: &ContainerStart,
+        claims: &[MountedClaim],
+    ) -> anyhow::Result<Option<NewerData>> {
+        for (claim, path) in claims.iter().filter(|_| start.run != RunKind::Adopted) {
+            let own = start.clone();
+            let found = self.guard.edit(claim, path, move |record| {
+                Some((
+                    record.successor_of(&own)?.clone(),
+                    record.waiting.contains(&own.pod),
+                ))
+            });
+            let Some((successor, has_waited)) = found.await? else {
+                continue;
+            };
+            // It has run in this Pod before, beside the newer one.
+            if start.run == RunKind::Restart && !has_waited {
+                continue;
+            }
+
+            let notice = StartNotice {
+                namespace: claim.namespace.clone(),
+                pod: pod::name(&image_use.pod).to_owned(),
+                image: start.image.clone(),
+                left_behind: Some(LeftBehind {
+                    container: image_use.container.clone(),
+                    has_waited,
+                }),
+                ..StartNotice::default()
+            };
+            let is_restored = match timeout(QUESTION_TIMEOUT, (self.notify)(notice)).await {
+                Ok(Ok(false)) => return Ok(None),
+                // A server before 0.6.0 takes no notices.
+                Ok(Err(error))
+                    if error
+                        .status()
+                        .is_some_and(|status| matches!(status.code, 403 | 404)) =>
+                {
+                    return Ok(None);
+                }
+                response => matches!(response, Ok(Ok(true))),
+            };
+            if is_restored {
+                let pod = start.pod.clone();
+                self.guard
+                    .edit(claim, path, move |record| record.note_waiting(pod))
+                    .await?;
+            }
+            return Ok(Some(NewerData {
+                claim: claim.name.clone(),
+                image: start.image.clone(),
+                successor,
+                is_restored,
+            }));
+        }
+        Ok(None)
+    }
+
+    /// Copies the Pod's own volumes if this start begins an update, and returns whether it does.
+    async fn cover_own(
+        &self,
+        start: &ContainerStart,
+        claims: Vec<MountedClaim>,
+        deadline: Instant,
+    ) -> anyhow::Result<bool> {
+        let claims = self.updated_by(start, claims).await?;
+        let Some((first, _)) = claims.first() else {
+            return Ok(false);
+        };
+        // Another Pod may be taking the snapshot of this very update. Without the lock, no time is left for a copy.
+        let namespace = first.namespace.clone();
+        let _lock = timeout_at(deadline.into(), lock_namespace(&namespace)).await;
+        let claims = self.updated_by(start, claims).await?;
+        let update = Update {
+            pod: start.pod.clone(),
+            ..Update::new(
+                Images::new(),
+                Images::from([(start.key.clone(), start.image.clone())]),
+            )
+        };
+
+        let lookups = claims
+            .iter()
+            .map(|(claim, _)| timeout(LOOKUP_TIMEOUT, self.find(claim)));
+        let mut volumes = Vec::new();
+        for (found, (claim, path)) in join_all(lookups).await.into_iter().zip(&claims) {
+            let report = |reason: &str| {
+                UnprotectedUpdate::new(
+                    claim,
+                    format!("claim {} has no snapshot: {reason}", claim.name),
+                )
+            };
+            let failure = match found.context("no server responds").and_then(|found| found) {
+                Ok(Some(found)) => {
+                    volumes.push(found);
+                    continue;
+                }
+                Ok(None) => {
+                    self.guard
+                        .report(report("its node had not learned that they are on").unless_off())
+                        .await;
+                    TURNED_OFF.to_owned()
+                }
+                Err(error) => {
+                    self.guard.report(report(&format!("{error:#}"))).await;
+                    format!("{error:#}")
+                }
+            };
+            let failed = Update {
+                failure: Some(failure),
+                ..update.clone()
+            };
+            self.guard
+                .edit(claim, path, move |record| {
+                    record.push(record.complete(&failed))
+                })
+                .await?;
+        }
+
+        let users = Vec::from_iter(
+            self.pods
+                .list(Some(&namespace))
+                .into_iter()
+                .map(Arc::unwrap_or_clone),
+        );
+        self.guard
+            .snapshot(volumes, users, &update, deadline, Control::default())
+            .await?;
+        Ok(true)
+    }
+
+    /// Makes this start a retry if the workload's other Pods all still have the version from before the last update.
+    async fn detect_retry(
+        &self,
+        image_use: &ImageUse,
+        start: &ContainerStart,
+        claims: &[MountedClaim],
+    ) -> anyhow::Result<()> {
+        for (claim, path) in claims {
+            let suspect = start.clone();
+            let old = self
+                .guard
+                .edit(claim, path, move |record| record.retried_from(&suspect));
+            if old
+                .await?
+                .is_some_and(|old| self.peers_run_only(&old, image_use, claim))
+            {
+                let start = start.clone();
+                self.guard
+                    .edit(claim, path, move |record| {
+                        record.record_unseen_rollback(&start)
+                    })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the workload has other Pods on this claim, and each has the `old` image in this container.
+    fn peers_run_only(
+        &self,
+        old: &ContainerImage,
+        image_use: &ImageUse,
+        claim: &ObjectKey,
+    ) -> bool {
+        let mut peers = self.pods.list(claim.namespace());
+        peers.retain(|peer| {
+            owner_of(peer) == owner_of(&image_use.pod)
+                && !pod::is_being_deleted(peer)
+                && claims_in_use(peer).contains(claim)
+                && pod::uid(peer) != pod::uid(&image_use.pod)
+        });
+
+        let has_old_image = |peer: &Arc<Pod>| {
+            let lists = peer
+                .status
+                .iter()
+                .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+            lists.flatten().flatten().any(|container| {
+                let is_its_id = |id: &String| !id.is_empty() && container.image_id.ends_with(id);
+                container.name == image_use.container
+                    && (is_its_id(&old.id) || is_its_id(&old.digest))
+            })
+        };
+        !peers.is_empty() && peers.iter().all(has_old_image)
+    }
+
+    /// The claims for which this start begins an update. It is recorded for the others.
+    async fn updated_by(
+        &self,
+        start: &ContainerStart,
+        claims: Vec<MountedClaim>,
+    ) -> anyhow::Result<Vec<MountedClaim>> {
+        let mut updated = Vec::new();
+        for (claim, path) in claims {
+            let start = start.clone();
+            let admitted = self.guard.edit(&claim, &path, move |record| {
+                record.admit(&start, last_copy(record))
+            });
+            if !admitted.await? {
+                updated.push((claim, path));
+            }
+        }
+        Ok(updated)
+    }
+
+    /// The claim's volume, if that gets snapshots before updates.
+    async fn find(&self, key: &ObjectKey) -> anyhow::Result<Option<(Volume, Upload)>> {
+        let client = &self.guard.client;
+        let claim: PersistentVolumeClaim = client.get(key.namespace(), &key.name).await?;
+        let upload = self.guard.upload_for(&claim);
+        let name = claim
+            .spec
+            .and_then(|spec| spec.volume_name)
+            .context("it is not bound")?;
+        let volume = Volume::get(client, &name).await?;
+        Ok(volume
+            .filter(|volume| max_pause(volume).is_some())
+            .zip(Some(upload)))
+    }
+}
+
+fn owner_of(pod: &Pod) -> String {
+    workload_of(&serde_json::json!({"kind": "Pod", "metadata": pod.metadata}))
+}

@@ -1,0 +1,48 @@
+//! The task that copies the volume of another provisioner, which a reader Pod has mounted.
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::Pod;
+use sampan_client::pod;
+use sampan_kubelet::dirs::Dirs;
+use sampan_kubelet::volumes::mount::is_mount_point;
+use sampan_volumes_backup_core::task::{Destination, Outcome};
+use sampan_volumes_backup_core::{Volume, foreign};
+use sampan_volumes_backup_repository::NAMESPACE;
+
+use crate::TaskRun;
+
+impl TaskRun<'_> {
+    pub(super) async fn import(
+        &self,
+        name: &str,
+        destination: Destination,
+    ) -> anyhow::Result<Outcome> {
+        let mut source = foreign::volume(self.client.get(None, name).await?, &self.worker.name)
+            .context("the volume has no claim")?;
+        source.path = self.reader_path(&source).await?;
+        let outcome = self.copy(source.clone(), destination).await?;
+        // The empty directory below a mount that has gone would equal its copy.
+        self.reader_path(&source).await?;
+        Ok(outcome)
+    }
+
+    /// Where the files of a foreign volume are while its reader runs on this node.
+    async fn reader_path(&self, source: &Volume) -> anyhow::Result<PathBuf> {
+        let name = foreign::reader_name(&source.claim);
+        let reader: Pod = self.worker.node_client.get(Some(NAMESPACE), &name).await?;
+        anyhow::ensure!(
+            foreign::has_mounted(&reader) && !pod::is_being_deleted(&reader),
+            "Pod {NAMESPACE}/{name} has stopped"
+        );
+
+        let directories = Dirs::new(&self.worker.settings.agent_dir()).of(&reader);
+        for path in foreign::mount_points(&directories, &name) {
+            if is_mount_point(&path)? {
+                return Ok(path);
+            }
+        }
+        foreign::host_path(&source.object).context("the volume is not mounted")
+    }
+}

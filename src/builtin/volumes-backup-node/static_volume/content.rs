@@ -1,0 +1,256 @@
+//! What a static volume's directory holds, and whether that is its data.
+//!
+//! An empty directory may be the mount point of a missing disk, the inbox of an app, or what is left of a lost machine.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::Context as _;
+use sampan_util::{disk, fstab, mountinfo};
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::snapshot::Snapshot;
+
+use super::excludes::Excludes;
+use crate::stage::entry::{Entry, check_depth};
+
+/// The directories at or below which disks are mounted by convention.
+const MOUNT_DIRECTORIES: [&str; 3] = ["/mnt", "/media", "/run/media"];
+/// The directories that are empty on a new system.
+const EMPTY_AT_FIRST: [&str; 3] = ["/home", "/opt", "/srv"];
+
+/// The files of a volume that its snapshots cover. Directories do not count: mounts and apps create them.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Content {
+    files: u64,
+    bytes: u64,
+    /// The bytes of the files that were on this disk at the time in question.
+    older_bytes: u64,
+}
+
+impl Content {
+    /// A missing directory has none. Fails if any part cannot be read.
+    pub(crate) fn of(volume: &Volume, time: SystemTime) -> anyhow::Result<Self> {
+        let mut content = Self::default();
+        if disk::exists(&volume.path)? {
+            let excludes = Excludes::of_owner(volume)?;
+            let root = Entry::open(&volume.path.canonicalize()?)?;
+            content
+                .add(&root, Path::new(""), &excludes, time)
+                .with_context(|| format!("cannot read {}", volume.path.display()))?;
+        }
+        Ok(content)
+    }
+
+    fn add(
+        &mut self,
+        directory: &Entry,
+        relative: &Path,
+        excludes: &Excludes,
+        time: SystemTime,
+    ) -> io::Result<()> {
+        check_depth(relative.components().count())?;
+        for (name, metadata) in directory.children()? {
+            let path = relative.join(&name);
+            if excludes.covers(&path) {
+                continue;
+            }
+            if metadata.is_dir() {
+                if let Some(child) = directory.child(&name)? {
+                    self.add(&child, &path, excludes, time)?;
+                }
+                continue;
+            }
+
+            // Not the time of modification, which an archive brings along.
+            let changed = UNIX_EPOCH + Duration::from_secs(metadata.ctime().unsigned_abs());
+            if metadata.created().unwrap_or(changed) <= time {
+                self.older_bytes = self.older_bytes.saturating_add(metadata.len());
+            }
+            self.bytes = self.bytes.saturating_add(metadata.len());
+            self.files += 1;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files == 0
+    }
+
+    /// Whether this can be the data of the snapshot, as of whose time it was measured: most of it was here then, or all of it
+    /// has been copied back.
+    pub(crate) fn resembles(&self, last: &Snapshot) -> bool {
+        self.older_bytes >= last.bytes.div_ceil(2) || self.bytes >= last.bytes
+    }
+}
+
+/// The mount point of the file system that holds `path`, or would if it were created.
+pub(crate) fn mount_point(path: &Path) -> anyhow::Result<PathBuf> {
+    let real = nearest_existing(path)?.canonicalize()?;
+    let points = mountinfo::read()?
+        .into_iter()
+        .map(|mount| mount.mount_point);
+    let nearest = points.filter(|point| real.starts_with(point)).max();
+    Ok(nearest.unwrap_or_else(|| PathBuf::from("/")))
+}
+
+fn nearest_existing(mut path: &Path) -> anyhow::Result<&Path> {
+    while !disk::exists(path)? {
+        path = path.parent().context("the path is not absolute")?;
+    }
+    Ok(path)
+}
+
+/// Fails if no backup has recorded the volume's disk, as up to version 0.4, and its place looks like that of a missing one.
+pub(crate) fn check_is_no_bare_mount_point(volume: &Volume) -> anyhow::Result<()> {
+    if volume.status().mount_point.is_some() {
+        return Ok(());
+    }
+    let existing = nearest_existing(&volume.path)?;
+    let real = existing.canonicalize()?;
+    let present = mount_point(&real)?;
+    let lacks_disk = |usual: &&str| real.starts_with(usual) && !present.starts_with(usual);
+    let is_bare = existing != volume.path
+        && real != present
+        && !EMPTY_AT_FIRST.iter().any(|usual| real == Path::new(usual))
+        && disk::list(&real)?.unwrap_or_default().is_empty();
+    anyhow::ensure!(
+        !is_bare && !MOUNT_DIRECTORIES.iter().any(lacks_disk),
+        "{} may belong on a disk that is not mounted; if so, mount it first",
+        volume.path.display()
+    );
+    Ok(())
+}
+
+/// Fails if the disk that had the volume at its last backup is not mounted. A new machine's `/etc/fstab` does not know of it.
+fn check_has_same_disk(volume: &Volume) -> anyhow::Result<()> {
+    let Some(recorded) = volume.status().mount_point else {
+        return Ok(());
+    };
+    let present = mount_point(&volume.path)?;
+    anyhow::ensure!(
+        recorded == present || !recorded.starts_with(&present),
+        "{} was on the disk at {}, which is not mounted; mount it first",
+        volume.path.display(),
+        recorded.display()
+    );
+    Ok(())
+}
+
+/// Fails if a disk is missing that a directory without files is known to be on.
+pub(crate) fn check_is_mounted(volume: &Volume) -> anyhow::Result<()> {
+    fstab::check(&volume.path)?;
+    check_has_same_disk(volume)
+}
+
+/// Before a backup. Snapshots of the empty mount point of a missing disk would displace those of its files.
+pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !volume.awaits_recovery(),
+        "it waits to be restored; `sampan volume restore {} -n {}` does that",
+        volume.claim.name,
+        volume.claim.namespace
+    );
+    fstab::check_volume(&volume.path)?;
+    let status = volume.status();
+    let had_files = status.bytes > Some(volume.path.metadata()?.blocks() * 512);
+    let is_doubtful = match status.mount_point {
+        Some(_) => check_has_same_disk(volume).is_err(),
+        // Up to version 0.4, no backup recorded the disk.
+        None => had_files,
+    };
+    anyhow::ensure!(
+        !is_doubtful || !Content::of(volume, UNIX_EPOCH)?.is_empty(),
+        "{} is empty, and its disk may not be mounted; if it is meant to be empty, create any file in it for one backup",
+        volume.path.display()
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::fs;
+
+    use sampan_data_dir::Scratch;
+    use serde_json::json;
+
+    use super::*;
+    use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+    use sampan_types::keys;
+
+    fn volume_at(path: &Path, status: serde_json::Value) -> Volume {
+        let mut volume = crate::tests::volume("inbox");
+        volume.path = path.to_owned();
+        volume.object.metadata.annotations =
+            Some([(keys::BACKUP_STATUS.to_owned(), status.to_string())].into());
+        volume
+    }
+
+    #[test]
+    fn an_emptied_directory_is_told_from_a_missing_disk() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-inbox").unwrap();
+        let disk = scratch.path.canonicalize().unwrap();
+        let inbox = disk.join("inbox");
+        fs::create_dir_all(inbox.join("scans")).unwrap();
+        let last_on = |point: Option<&Path>| {
+            volume_at(&inbox, json!({"bytes": 1 << 20, "mountPoint": point}))
+        };
+
+        let emptied = last_on(Some(&mount_point(&inbox).unwrap()));
+        check_is_present(&emptied).unwrap();
+        check_is_mounted(&emptied).unwrap();
+
+        let unmounted = last_on(Some(&disk));
+        assert!(check_is_present(&unmounted).is_err() && check_is_present(&last_on(None)).is_err());
+        let error = check_is_mounted(&unmounted).unwrap_err().to_string();
+        assert!(error.contains("is not mounted"), "{error}");
+
+        // The owner has moved the files to another disk.
+        fs::write(inbox.join("scans/first"), "").unwrap();
+        check_is_present(&unmounted).unwrap();
+    }
+
+    #[test]
+    fn a_snapshot_of_an_unknown_disk_is_not_restored_below_a_bare_mount_point() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-bare").unwrap();
+        let photos = scratch.path.join("usb/app/photos");
+        let check = |status| check_is_no_bare_mount_point(&volume_at(&photos, status));
+        fs::create_dir(scratch.path.join("usb")).unwrap();
+        assert!(check(json!({})).is_err());
+        check(json!({"mountPoint": "/"})).unwrap();
+
+        fs::write(scratch.path.join("usb/compose.yaml"), "").unwrap();
+        check(json!({})).unwrap();
+    }
+
+    #[test]
+    fn old_dates_from_an_archive_are_not_the_data() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-content").unwrap();
+        let volume = volume_at(&scratch.path.join("html"), json!({}));
+        let hour = Duration::from_hours(1);
+        let (earlier, later) = (SystemTime::now() - hour, SystemTime::now() + hour);
+        assert!(Content::of(&volume, later).unwrap().is_empty());
+        fs::create_dir_all(volume.path.join(WORK_DIRECTORY)).unwrap();
+        fs::write(volume.path.join(WORK_DIRECTORY).join("ours"), "").unwrap();
+        assert!(Content::of(&volume, later).unwrap().is_empty());
+
+        let defaults = fs::File::create(volume.path.join("index.php")).unwrap();
+        defaults.set_len(100).unwrap();
+        defaults.set_modified(UNIX_EPOCH).unwrap();
+        for (taken, bytes, is_its_data) in [
+            (earlier, 101, false),
+            (earlier, 100, true),
+            (later, 150, true),
+            (later, 1000, false),
+        ] {
+            let last = Snapshot {
+                bytes,
+                ..Snapshot::default()
+            };
+            let content = Content::of(&volume, taken).unwrap();
+            assert_eq!(content.resembles(&last), is_its_data, "{bytes}");
+        }
+    }
+}

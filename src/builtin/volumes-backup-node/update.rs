@@ -1,0 +1,276 @@
+//! Takes the snapshots before an update, for the kubelet or for a command.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod};
+use sampan_api::link::Link;
+use sampan_client::{Client, ObjectKey, Recorder};
+use sampan_config::Settings;
+use sampan_types::backup::{Consistency, PROTECTED, UNPROTECTED};
+use sampan_types::keys;
+use sampan_volumes_backup_core::update::gate::LastCopy;
+use sampan_volumes_backup_core::update::record::{ImageRecord, Update, UpdateKind};
+use sampan_volumes_backup_core::update::workload::{self, Images};
+use sampan_volumes_backup_core::update::{max_pause, warn_unprotected};
+use sampan_volumes_backup_core::{Volume, uses_any};
+use sampan_volumes_backup_repository::blocking;
+use sampan_volumes_backup_repository::control::Control;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::timeout_at;
+
+use crate::local_copy::{CopyRun, CopySource, TOO_SLOW, Upload};
+use crate::static_volume::check_mounts;
+use crate::static_volume::excludes::Excludes;
+use crate::unprotected::UnprotectedUpdate;
+use crate::update_upload::COPIES_CHANGED;
+use crate::{record_file, stage};
+
+/// How much of a new image's wait the copy may take.
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(57);
+/// For this long, a copy also serves the other workloads that a rollout reaches.
+const FRESH_FOR: Duration = Duration::from_mins(10);
+/// When this process took its fresh copies, by the IDs of their updates.
+static TAKEN: parking_lot::Mutex<BTreeMap<String, Instant>> =
+    parking_lot::Mutex::new(BTreeMap::new());
+
+/// Takes a node's snapshots before updates.
+#[derive(Clone)]
+pub struct UpdateGuard {
+    pub settings: Settings,
+    pub node: String,
+    /// Acts as the node.
+    pub client: Client,
+}
+
+/// Serializes the work on the copies of one namespace, whose Pods may share volumes.
+pub(super) async fn lock_namespace(namespace: &str) -> OwnedMutexGuard<()> {
+    static LOCKS: parking_lot::Mutex<BTreeMap<String, Weak<Mutex<()>>>> =
+        parking_lot::Mutex::new(BTreeMap::new());
+    let lock = {
+        let mut locks = LOCKS.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks
+            .get(namespace)
+            .and_then(Weak::upgrade)
+            .unwrap_or_default();
+        locks.insert(namespace.to_owned(), Arc::downgrade(&lock));
+        lock
+    };
+    lock.lock_owned().await
+}
+
+pub(super) fn last_copy(record: &ImageRecord) -> LastCopy {
+    let mut taken = TAKEN.lock();
+    taken.retain(|_, time| time.elapsed() < FRESH_FOR);
+    match record.updates.last() {
+        Some(last) if taken.contains_key(&last.id) => LastCopy::Fresh,
+        _ => LastCopy::Older,
+    }
+}
+
+impl UpdateGuard {
+    pub(super) fn recorder(&self) -> Recorder {
+        Recorder::new(self.client.clone(), "volume-backup", &self.node)
+    }
+
+    pub(super) async fn edit<T: Send + 'static>(
+        &self,
+        claim: &ObjectKey,
+        path: &Path,
+        change: impl FnOnce(&mut ImageRecord) -> T + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let agent_dir = self.settings.agent_dir();
+        let claim = claim.clone();
+        let path = path.to_owned();
+        blocking(move || Ok(record_file::edit(&agent_dir, &claim, &path, change)?)).await
+    }
+
+    /// See [`record_file::exchange`]. The data is in place by now, so a failure is only logged.
+    pub(super) async fn exchange_record(
+        &self,
+        claim: &ObjectKey,
+        path: &Path,
+        new: Option<ImageRecord>,
+        replaced: Option<&Path>,
+    ) {
+        let (agent_dir, claim) = (self.settings.agent_dir(), claim.clone());
+        let (path, replaced) = (path.to_owned(), replaced.map(Path::to_owned));
+        let exchange = move || {
+            Ok(record_file::exchange(
+                &agent_dir,
+                &claim,
+                &path,
+                new,
+                replaced.as_deref(),
+            )?)
+        };
+        if let Err(error) = blocking(exchange).await {
+            tracing::warn!("cannot record which images wrote a volume's data: {error:#}");
+        }
+    }
+
+    /// On a full disk, the report is a single Event.
+    pub(super) async fn report(&self, update: UnprotectedUpdate) {
+        let (agent_dir, saved) = (self.settings.agent_dir(), update.clone());
+        if blocking(move || Ok(saved.save(&agent_dir)?)).await.is_err() && !update.is_believed_off {
+            warn_unprotected(&self.recorder(), &update.claim(), &update.reason);
+        }
+    }
+
+    pub(super) fn upload_for(&self, claim: &PersistentVolumeClaim) -> Upload {
+        let is_metered = Link::from_label(Some(self.settings.link.name())) == Link::Metered;
+        if is_metered && !sampan_volumes::is_enabled(&claim.metadata, keys::BACKUP_BEFORE_UPDATES) {
+            return Upload::Never;
+        }
+        Upload::Pending
+    }
+
+    /// Copies the volumes, and records the update for each. Returns why some have no snapshot. `pods` include
+    /// all that use the volumes. The caller has locked the namespace.
+    pub(super) async fn snapshot(
+        &self,
+        volumes: Vec<(Volume, Upload)>,
+        pods: Vec<Pod>,
+        update: &Update,
+        deadline: Instant,
+        control: Control,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut sources = Vec::new();
+        for (volume, upload) in volumes {
+            let update = update.clone();
+            let (update, record) = self
+                .edit(&volume.claim, &volume.path, move |record| {
+                    (record.complete(&update), record.pack())
+                })
+                .await?;
+            sources.push(CopySource {
+                volume,
+                update,
+                record,
+                upload,
+            });
+        }
+        TAKEN.lock().insert(update.id.clone(), Instant::now());
+        let Some(first) = sources.first().cloned() else {
+            return Ok(Vec::new());
+        };
+
+        let copied = match &update.failure {
+            Some(reason) => Err(anyhow::anyhow!("{reason}")),
+            None => timeout_at(
+                deadline.into(),
+                self.copy(sources.clone(), pods, deadline, control),
+            )
+            .await
+            .unwrap_or_else(|_| Err(anyhow::anyhow!(TOO_SLOW))),
+        };
+        COPIES_CHANGED.notify_one();
+
+        let mut failures = Vec::new();
+        for (
+            index,
+            CopySource {
+                volume, mut update, ..
+            },
+        ) in sources.into_iter().enumerate()
+        {
+            match copied.as_ref().and_then(|results| results[index].as_ref()) {
+                Ok(consistency) => update.is_live = *consistency == Consistency::Live,
+                Err(error) => update.failure = Some(format!("{error:#}")),
+            }
+            let claim = &volume.claim.name;
+            let failure = match &update.failure {
+                Some(reason) => Some(format!("claim {claim} has no snapshot: {reason}")),
+                None => self.check_can_undo(&volume).await.err().map(|error| {
+                    format!("an undo cannot put the snapshot of claim {claim} in place: {error:#}")
+                }),
+            };
+            if let Some(failure) = &failure
+                && update.kind == UpdateKind::Update
+            {
+                self.report(UnprotectedUpdate::new(&volume.claim, failure.clone()))
+                    .await;
+            }
+            failures.extend(failure);
+            self.edit(&volume.claim, &volume.path, move |record| {
+                record.push(update)
+            })
+            .await?;
+        }
+        if first.update.kind == UpdateKind::Update {
+            self.announce(&update.after, &first, &failures);
+        }
+        Ok(failures)
+    }
+
+    async fn check_can_undo(&self, volume: &Volume) -> anyhow::Result<()> {
+        if !volume.is_static {
+            return Ok(());
+        }
+        let volume = volume.clone();
+        let settings = self.settings.clone();
+        blocking(move || {
+            let root = volume.path.canonicalize()?;
+            // The whole list of excludes takes a search of the volume, so it is made only for a mount point.
+            check_mounts(&root, &Excludes::default())
+                .or_else(|_| check_mounts(&root, &Excludes::of(&volume, &settings, None)?))
+        })
+        .await
+    }
+
+    async fn copy(
+        &self,
+        sources: Vec<CopySource>,
+        mut users: Vec<Pod>,
+        deadline: Instant,
+        control: Control,
+    ) -> anyhow::Result<Vec<anyhow::Result<Consistency>>> {
+        let volumes = Vec::from_iter(sources.iter().map(|source| source.volume.clone()));
+        users.retain(|pod| uses_any(pod, &volumes));
+
+        let run = CopyRun {
+            settings: self.settings.clone(),
+            users,
+            max_pause: volumes
+                .iter()
+                .filter_map(max_pause)
+                .min()
+                .unwrap_or_default(),
+            deadline,
+            control,
+        };
+        // For its large stack.
+        blocking(move || Ok(stage::in_private_mounts(|| run.take(&sources))?)).await
+    }
+
+    /// Records an event on each of the volume's workloads that runs one of these programs. The list of problems quotes it.
+    fn announce(&self, containers: &Images, source: &CopySource, failures: &[String]) {
+        let mut message = format!("updated {}", source.update.versions());
+        let mut reason = PROTECTED;
+        if !failures.is_empty() {
+            message = format!("{message}, but {}", failures.join("; "));
+            reason = UNPROTECTED;
+        }
+        tracing::info!(claim = source.volume.claim_name(), "{message}");
+
+        let recorder = self.recorder();
+        let related = source
+            .update
+            .after
+            .iter()
+            .filter(|(_, image)| containers.values().any(|new| new.shares_repository(image)));
+        for owner in BTreeSet::from_iter(related.map(|(key, _)| workload::of_key(key))) {
+            let (kind, name) = owner.split_once('/').unwrap_or_default();
+            let about = ObjectReference {
+                kind: Some(kind.to_owned()),
+                name: Some(name.to_owned()),
+                namespace: Some(source.volume.claim.namespace.clone()),
+                ..ObjectReference::default()
+            };
+            recorder.record(about, !failures.is_empty(), reason, message.clone());
+        }
+    }
+}

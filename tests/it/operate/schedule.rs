@@ -58,7 +58,7 @@ fn outcomes(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn failures_stale_rows_and_an_exceeded_budget_fail_the_run() {
+fn failures_and_missing_or_stale_rows_fail_the_run() {
     let table = "cpu-budget 10\ncore timed 1 4 passes\nall cpu 1 6 fails\n";
 
     let core = Scratch::new("core");
@@ -88,20 +88,48 @@ fn failures_stale_rows_and_an_exceeded_budget_fail_the_run() {
     let recorded = std::fs::read_to_string(all.path().join("schedule.txt")).unwrap();
     assert!(recorded.contains("  shared::scenario::\n"), "{recorded}");
 
-    // The budget holds for what was measured: a slow machine passes, and a test that has grown does not.
-    let budgeted = "cpu-budget 33\nall cpu 9 10 a\nall cpu 9 10 b\nall cpu 9 10 c\n";
-    for ([a, b, c], passes) in [
-        ([10, 10, 12], true),
-        ([30, 30, 36], true),
-        ([10, 10, 14], false),
-    ] {
-        let times = format!("ok 9 s {a} s CPU a\nok 9 s {b} s CPU b\nok 9 s {c} s CPU c\n");
-        std::fs::write(all.path().join("times"), &times).unwrap();
-        assert_eq!(succeeds(budgeted, "report", &[]), passes, "{times}");
-    }
-
     let stale = format!("{table}all waits 1 1 renamed\n");
     assert!(!succeeds(&stale, "run", &["build", "core"]));
+}
+
+#[test]
+fn a_slow_machine_passes_the_budget_and_a_slow_product_does_not() {
+    let directory = Scratch::new("budget");
+    let path = directory.path();
+
+    // A run measures the fixed job, and the report prints and records its time.
+    let table = "fixed-job 1\nall cpu 1 1 passes\nall cpu 1 1 fails\n";
+    let ended = schedule(path, table, "run", &["build", "passes"]);
+    assert!(ended.status.success(), "{ended:?}");
+    let samples = std::fs::read_to_string(path.join("fixed-job")).unwrap();
+    let milliseconds: u32 = samples.lines().next().unwrap().parse().unwrap();
+    assert!(milliseconds > 0);
+
+    std::fs::write(path.join("fixed-job"), "200\n400\n").unwrap();
+    let report = String::from_utf8(schedule(path, table, "report", &[]).stdout).unwrap();
+    assert!(report.contains("The fixed job: 300 ms CPU"), "{report}");
+    let recorded = std::fs::read_to_string(path.join("schedule.txt")).unwrap();
+    assert!(recorded.starts_with("fixed-job 300\n"), "{recorded}");
+
+    let table = "cpu-budget 33\nfixed-job 100\nall cpu 9 10 a\nall cpu 9 10 b\nall cpu 9 10 c\n";
+    for (case, [a, b, c], samples, passes) in [
+        ("as recorded", [10, 10, 12], "100", true),
+        ("a slow machine", [30, 30, 36], "300", true),
+        ("slow spells", [30, 30, 36], "100 100 700", true),
+        ("noise that the job missed", [14, 14, 16], "60", true),
+        ("a slow product", [30, 30, 36], "100", false),
+        ("both are slow", [60, 60, 72], "200", false),
+        ("no sample", [30, 30, 36], "", false),
+        ("one test has grown", [10, 10, 14], "100", false),
+    ] {
+        let times = format!("ok 9 s {a} s CPU a\nok 9 s {b} s CPU b\nok 9 s {c} s CPU c\n");
+        std::fs::write(path.join("times"), times).unwrap();
+        std::fs::write(path.join("fixed-job"), samples).unwrap();
+        let ended = schedule(path, table, "report", &[]);
+        assert_eq!(ended.status.success(), passes, "{case}: {ended:?}");
+        let report = String::from_utf8_lossy(&ended.stdout);
+        assert!(report.contains("of a budget of 33 s"), "{case}: {ended:?}");
+    }
 }
 
 #[test]

@@ -121,7 +121,7 @@
 //! | an admission plugin | `src/control-plane/apiserver/admission/<name>.rs` | the chain in `src/control-plane/apiserver/admission.rs` |
 //! | a default role or binding | – | a block of `src/control-plane/apiserver/auth/bootstrap/policy.txt` |
 //! | an end-to-end test | `tests/it/<group>/<name>.rs` | `tests/it/main.rs` |
-//! | a measurement | `tests/bench/<name>.rs` | `MEASUREMENTS` in `tests/bench/main.rs` |
+//! | a measurement | `tests/bench/client/<name>.rs` | `MEASUREMENTS` in `tests/bench/client/main.rs` |
 //!
 //! A kind behaves like every other kind until a row says otherwise. A row is found by group and kind, so
 //! an entry is one line in the table of what differs:

@@ -1,4 +1,4 @@
-//! A machine vanishes. The deadlines only tell our timing from upstream's; `tests/bench/plug` measures it.
+//! A machine vanishes. The deadlines only tell our timing from upstream's; `tests/bench/cluster/plug` measures it.
 
 use std::process::Command;
 use std::thread::sleep;

@@ -319,7 +319,7 @@ fn deploy_on_the_agent(scene: &Scene) {
     }
     scene.warns("StandbyImageFailed", HOMEMADE);
     assert_eq!(registry.asked("homemade"), 0);
-    // A peer that a busy machine delays is skipped, so `tests/bench/images` checks this number.
+    // A peer that a busy machine delays is skipped, so `tests/bench/cluster/images` checks this number.
     println!(
         "two nodes took {} blobs from the registry; the image has 2",
         registry.asked("news/blobs")

@@ -4,7 +4,7 @@
 set -euo pipefail
 [ -n "${BENCH_ISOLATED:-}" ] || BENCH_ISOLATED=1 exec unshare --net "$0" "$@"
 sampan=$(realpath "$1") work=$(mktemp -d)
-"$(dirname "$0")/../../packaging/web-image.sh" >"$work/web.tar"
+"$(dirname "$0")/../../../packaging/web-image.sh" >"$work/web.tar"
 cd "$work"
 unset http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
 export KUBECONFIG=$work/kubeconfig HOME=$work

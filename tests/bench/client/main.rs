@@ -8,24 +8,19 @@
 
 mod arguments;
 mod beside;
-mod boot;
 mod create;
 mod crud;
-mod deployment;
 mod failover;
 mod fleet;
 mod floor;
 mod hollow;
 mod idle;
 mod list;
-mod namespace;
 mod podstart;
 mod process;
 mod raw;
-mod schedule;
 mod stats;
 mod watch;
-mod watches;
 
 use anyhow::bail;
 
@@ -38,11 +33,6 @@ static ALLOCATOR: sampan_util::allocator::Allocator = sampan_util::allocator::Al
 type Run = fn(&Arguments) -> anyhow::Result<()>;
 
 const MEASUREMENTS: &[(&str, &str, Run)] = &[
-    (
-        "boot",
-        "cmd=COMMAND [node=NAME]: start to /readyz and to node Ready",
-        boot::run,
-    ),
     (
         "idle",
         "pid=PID[,PID…] [seconds=60] [pods=0] [nodes=100]: memory, processor, context switches, bytes written, beside so many Pods",
@@ -74,29 +64,9 @@ const MEASUREMENTS: &[(&str, &str, Run)] = &[
         watch::run,
     ),
     (
-        "watches",
-        "[watches=10000] [connections=100] [of=one|all] [events=50] [pid=PID]: idle watches, a few events, and GETs beside them",
-        watches::run,
-    ),
-    (
-        "schedule",
-        "[pods=1000] [nodes=20] [clients=8] [with=room|apart] [start=each|together] [pid=PID]: Pods bound to nodes that exist in the API alone",
-        schedule::run,
-    ),
-    (
-        "deployment",
-        "[replicas=1000] [nodes=20] [pid=PID]: its creation, and its end, on such nodes",
-        deployment::run,
-    ),
-    (
         "fleet",
         "join=URL join-token=TOKEN dir=DIRECTORY like=NODE [count=50] [first=0]: runs simulated idle agents until it is stopped",
         fleet::run,
-    ),
-    (
-        "namespace",
-        "[count=5000] [pid=PID]: deletion of a namespace with so many objects",
-        namespace::run,
     ),
     (
         "podstart",

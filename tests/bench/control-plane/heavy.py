@@ -1,4 +1,4 @@
-"""Loads the API server for tests/bench/heavy, and prints its private memory after each step.
+"""Loads the API server for tests/bench/control-plane/heavy, and prints its private memory after each step.
 
     heavy.py CA PID,PID... CRD-DIRECTORY [STEP...]
 """

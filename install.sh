@@ -44,35 +44,60 @@ read_stamp() {
 }
 
 # download URL FILE [CURL-OPTIONS]: resumes for as long as bytes arrive, with up to 60 attempts in an outage.
+# Until the first byte, the address may just be wrong, so it makes only $first_attempts.
 download() {
-    url=$1 file=$2 stored=0 failures=0
+    url=$1 file=$2 stored=0 failures=0 attempts=${first_attempts:-13}
     shift 2
     rm -f "$file"
     while :; do
         download_rest "$@" && return
-        # An HTTP error (22 from curl, 8 from wget), a full disk (23, 3), or a server that cannot resume (33).
-        case $? in 3 | 8 | 22 | 23 | 33) return 1 ;; esac
-        [ -s "$file" ] || return 1
-        size=$(wc -c <"$file")
-        if [ "$size" -gt "$stored" ]; then stored=$size failures=0; fi
+        is_temporary $? || return 1
+        size=0
+        [ ! -s "$file" ] || size=$(wc -c <"$file")
+        if [ "$size" -gt "$stored" ]; then stored=$size failures=0 attempts=60; fi
         failures=$((failures + 1))
-        [ "$failures" -le 60 ] || return 1
-        say "the download was interrupted; resuming at $stored bytes" >&2
+        [ "$failures" -lt "$attempts" ] || return 1
+        if [ "$stored" = 0 ]; then
+            say "the download has not started; trying again ($failures of $attempts attempts)" >&2
+        else
+            say "the download was interrupted; resuming at $stored bytes" >&2
+        fi
         sleep 5
     done
 }
 
-# Appends what $file lacks of $url. Gives up on a connection that stalls.
+# Appends what $file lacks of $url, and sets $http_status. Gives up on a connection that stalls.
+# The time to connect includes the name lookup, in which each silent name server takes 5 s or more.
 download_rest() {
     if has curl; then
-        curl -fL --progress-bar --connect-timeout 5 --speed-limit 1 --speed-time 30 -C - "$@" -o "$file" "$url"
+        http_status=$(curl -fL --progress-bar --connect-timeout 30 --speed-limit 1 --speed-time 30 -C - -w '%{http_code}' "$@" -o "$file" "$url")
     elif has wget; then
         # BusyBox's wget knows neither of these options.
         if wget --help 2>&1 | grep -q -e --show-progress; then set -- -nv --tries=1 --show-progress; else set --; fi
-        wget "$@" -c -T 15 -O "$file" "$url"
+        wget "$@" -c -T 30 -O "$file" "$url" && return
+        code=$? http_status=''
+        # No exit code of wget tells a busy server from a missing file.
+        case $code in 1 | 8) http_status=$(wget "$@" -S --spider -T 30 "$url" 2>&1 | awk '$1 ~ /^HTTP\// { last = $2 } END { print last }') ;; esac
+        return "$code"
     else
         fail "downloading needs curl or wget"
     fi
+}
+
+# is_temporary EXIT-CODE: whether another attempt may succeed where download_rest has failed.
+is_temporary() {
+    case $http_status in
+    408 | 429 | 5??) return 0 ;;
+    4??) return 1 ;;
+    esac
+    if has curl; then
+        # Name lookups, connections, timeouts, and responses that end early.
+        case $1 in 5 | 6 | 7 | 16 | 18 | 28 | 35 | 52 | 55 | 56 | 92) return 0 ;; esac
+    else
+        # BusyBox's wget has 1 for every failure. With 8, the server has recovered since.
+        case $1 in 1 | 4 | 8) return 0 ;; esac
+    fi
+    return 1
 }
 
 has_checksum() { [ "$(sha256sum <"$1" | cut -d' ' -f1)" = "$2" ]; }
@@ -225,7 +250,8 @@ download_kubectl() {
     site=${SAMPAN_KUBECTL_URL:-https://dl.k8s.io/release}
     minor=$("$binary" version | sed -n 's/.*Kubernetes v\([0-9]*\.[0-9]*\).*/\1/p')
     say "downloading kubectl $minor from $site"
-    download "$site/stable-$minor.txt" "$work/version" 2>/dev/null || return 1
+    # A machine without internet access goes on without kubectl, and should not wait long for that.
+    (first_attempts=2 && download "$site/stable-$minor.txt" "$work/version" 2>/dev/null) || return 1
     kubectl=$site/$(tr -cd 'a-z0-9.-' <"$work/version")/bin/linux/$arch/kubectl
     download "$kubectl.sha256" "$work/checksum" 2>/dev/null && download "$kubectl" "$work/kubectl-linux-$arch" &&
         has_checksum "$work/kubectl-linux-$arch" "$(head -c 64 "$work/checksum")"

@@ -18,6 +18,7 @@ use axum::routing::get;
 use http::header::{AUTHORIZATION, CONTENT_ENCODING};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, StatusCode};
+use parking_lot::Mutex;
 use sampan_config::Settings;
 pub use sampan_installer::checksum;
 use sampan_installer::runtime::PrivateRuntime;
@@ -25,7 +26,6 @@ use sampan_installer::signature::Keys;
 use sampan_net::{reverse_proxy, routes};
 use sampan_pki::JoinToken;
 use sampan_util::task;
-use tokio::sync::OnceCell;
 
 use self::download::{CompressedCopy, accepts_gzip};
 
@@ -88,7 +88,7 @@ struct Site {
     runtime: PrivateRuntime,
     server_dir: PathBuf,
     authority_pem: tokio::sync::watch::Receiver<String>,
-    own_checksum: OnceCell<String>,
+    own_checksum: Mutex<Option<String>>,
     own_compressed: Arc<CompressedCopy>,
 }
 
@@ -98,7 +98,7 @@ pub fn router(settings: &Settings, authority_pem: tokio::sync::watch::Receiver<S
         runtime: PrivateRuntime::of(&settings.data_dir),
         server_dir: settings.server_dir(),
         authority_pem,
-        own_checksum: OnceCell::new(),
+        own_checksum: Mutex::default(),
         own_compressed: Arc::new(CompressedCopy::new(
             OWN_EXECUTABLE.as_ref(),
             &settings.data_dir,
@@ -122,9 +122,10 @@ pub fn end_rollout(settings: &Settings) {
 
 /// The line to paste on a new machine; options can be appended to `role`, which is the installer's arguments. `echo` is built into the shell, so the token
 /// is on no command line that other users could read. A failed download fails the line, for cloud-init and the like.
+/// curl retries a failed name lookup and a busy server. It gets no timeout, after which it would pipe the script's start twice.
 pub fn join_command(server: &str, pin: &str, token: &str, role: &str) -> String {
     format!(
-        "echo {} | {{ curl -fsSk --noproxy '*' --pinnedpubkey {} -H @- {} || echo exit 1; }} | sh -s - {role}",
+        "echo {} | {{ curl -fsSk --retry 12 --retry-delay 5 --noproxy '*' --pinnedpubkey {} -H @- {} || echo exit 1; }} | sh -s - {role}",
         quoted(&format!("Authorization: Bearer {token}")),
         quoted(pin),
         quoted(&format!("{server}{BASE}/install.sh")),
@@ -140,14 +141,7 @@ async fn installer(
         .password;
     let host = reverse_proxy::host(&request).parse::<Authority>();
     let server = format!("https://{}", host.map_err(|_| ReleaseError::Host)?);
-    let own = site.own_checksum.get_or_try_init(|| async {
-        let path = Path::new(OWN_EXECUTABLE);
-        let sum = task::spawn_blocking(|| checksum(path)).await;
-        sum.map_err(io::Error::other)
-            .flatten()
-            .map_err(unreadable(path))
-    });
-    let mut sums = vec![format!("{}  {}", own.await?, own_file())];
+    let mut sums = vec![format!("{}  {}", site.own_checksum().await?, own_file())];
     let mut others = site.released_files().await?;
     let runtime = runtime_name(own_architecture());
     if others.iter().all(|(_, name)| *name != runtime) {
@@ -178,9 +172,8 @@ async fn download(
     headers: HeaderMap,
 ) -> Result<Response, ReleaseError> {
     if name == own_file() && accepts_gzip(&headers) {
-        match site.own_compressed.path().await {
-            Ok(path) => {
-                let mut response = send(&path, &headers).await?;
+        match site.own_compressed.send(&headers).await {
+            Ok(mut response) => {
                 let gzip = HeaderValue::from_static("gzip");
                 response.headers_mut().insert(CONTENT_ENCODING, gzip);
                 return Ok(response);
@@ -235,6 +228,22 @@ async fn send(path: &Path, headers: &HeaderMap) -> Result<Response, ReleaseError
 }
 
 impl Site {
+    /// The work goes on if the request times out, so that a slow server answers a later attempt.
+    async fn own_checksum(self: &Arc<Self>) -> Result<String, ReleaseError> {
+        let path = Path::new(OWN_EXECUTABLE);
+        let this = Arc::clone(self);
+        let work = task::spawn_blocking(move || -> io::Result<String> {
+            let mut cached = this.own_checksum.lock();
+            let sum = match cached.take() {
+                Some(sum) => sum,
+                None => checksum(path)?,
+            };
+            Ok(cached.insert(sum).clone())
+        });
+        let sum = work.await.map_err(io::Error::other).flatten();
+        sum.map_err(unreadable(path))
+    }
+
     fn release_dir(&self) -> PathBuf {
         self.server_dir.join(DIRECTORY)
     }

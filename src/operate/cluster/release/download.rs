@@ -1,7 +1,7 @@
 //! Sends a large file over a slow link: from an offset, and compressed.
 
 use std::fs::{self, File};
-use std::io::{self, SeekFrom};
+use std::io::{self, Read as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use flate2::Compression;
-use flate2::write::GzEncoder;
+use flate2::read::GzEncoder;
+use futures_util::stream;
 use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
@@ -21,8 +22,9 @@ use tokio_util::io::ReaderStream;
 
 /// The timeout of API requests is too short for an executable over a weak wireless link. Clients resume after this one.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const BINARY: &str = "application/octet-stream";
 const CHUNK_BYTES: usize = 64 << 10;
-/// The first client waits for the compression, and a higher level saves little for several times as long.
+/// Clients wait for the compression, and a higher level saves little for several times as long.
 const COMPRESSION_LEVEL: u32 = 2;
 
 /// Responds with the file, or with its rest for `Range: bytes=N-`. HTTP allows ignoring other ranges.
@@ -47,14 +49,17 @@ pub(super) async fn send(path: &Path, request: &HeaderMap) -> io::Result<Respons
     file.seek(SeekFrom::Start(start)).await?;
 
     let headers = [
-        (CONTENT_TYPE, "application/octet-stream".to_owned()),
+        (CONTENT_TYPE, BINARY.to_owned()),
         (CONTENT_LENGTH, (length - start).to_string()),
     ];
-    let deadline = axum::Extension(WriteDeadline(
-        tokio::time::Instant::now() + DOWNLOAD_TIMEOUT,
-    ));
     let body = Body::from_stream(ReaderStream::with_capacity(file, CHUNK_BYTES));
-    Ok((status, headers, range, deadline, body).into_response())
+    Ok((status, headers, range, deadline(), body).into_response())
+}
+
+fn deadline() -> axum::Extension<WriteDeadline> {
+    axum::Extension(WriteDeadline(
+        tokio::time::Instant::now() + DOWNLOAD_TIMEOUT,
+    ))
 }
 
 fn range_start(request: &HeaderMap) -> Option<u64> {
@@ -73,7 +78,35 @@ pub(super) fn accepts_gzip(request: &HeaderMap) -> bool {
     accepted.is_some_and(|list| list.split(',').any(|encoding| encoding.trim() == "gzip"))
 }
 
-/// A gzipped copy of a file that never changes. It is made on first use, and has no name, so it ends with the process.
+/// Compresses a file chunk by chunk. The same file always gives the same bytes, which a resumed download relies on.
+struct Compressor(GzEncoder<File>);
+
+impl Compressor {
+    fn new(file: File) -> Self {
+        Self(GzEncoder::new(file, Compression::new(COMPRESSION_LEVEL)))
+    }
+
+    /// Returns `None` at the end.
+    fn next_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let length = self.0.read(&mut chunk)?;
+        chunk.truncate(length);
+        Ok((length > 0).then_some(chunk))
+    }
+
+    /// Compresses only as fast as the client reads, and holds no thread in between.
+    fn into_body(self) -> Body {
+        Body::from_stream(stream::try_unfold(self, |mut this| async move {
+            let work = task::spawn_blocking(move || -> io::Result<_> {
+                Ok(this.next_chunk()?.map(|chunk| (chunk, this)))
+            });
+            work.await.map_err(io::Error::other).flatten()
+        }))
+    }
+}
+
+/// The gzipped form of a file that never changes. It is stored when a client first resumes, and has no name, so it ends with
+/// the process.
 pub(super) struct CompressedCopy {
     original: PathBuf,
     scratch: PathBuf,
@@ -90,8 +123,19 @@ impl CompressedCopy {
         }
     }
 
+    /// Like [`send`]. A new download starts at once: a slow server needs minutes for the whole file, and clients do not wait.
+    pub(super) async fn send(self: &Arc<Self>, request: &HeaderMap) -> io::Result<Response> {
+        let is_stored = self.file.try_lock().is_some_and(|file| file.is_some());
+        if is_stored || range_start(request).is_some() {
+            return send(&self.path().await?, request).await;
+        }
+        let original = tokio::fs::File::open(&self.original).await?;
+        let body = Compressor::new(original.into_std().await).into_body();
+        Ok(([(CONTENT_TYPE, BINARY)], deadline(), body).into_response())
+    }
+
     /// The work goes on if the caller hangs up, so that its next attempt is quicker.
-    pub(super) async fn path(self: &Arc<Self>) -> io::Result<PathBuf> {
+    async fn path(self: &Arc<Self>) -> io::Result<PathBuf> {
         let this = Arc::clone(self);
         let work = task::spawn_blocking(move || {
             let mut cached = this.file.lock();
@@ -106,18 +150,20 @@ impl CompressedCopy {
     }
 
     fn compress(&self) -> io::Result<File> {
-        let file = File::create(&self.scratch)?;
+        let mut file = File::create(&self.scratch)?;
         fs::remove_file(&self.scratch)?;
-        let mut encoder = GzEncoder::new(file, Compression::new(COMPRESSION_LEVEL));
-        io::copy(&mut File::open(&self.original)?, &mut encoder)?;
-        encoder.finish()
+        let mut compressor = Compressor::new(File::open(&self.original)?);
+        while let Some(chunk) = compressor.next_chunk()? {
+            file.write_all(&chunk)?;
+        }
+        Ok(file)
     }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::io::Read as _;
+    use futures_util::StreamExt as _;
 
     use super::*;
 
@@ -127,6 +173,42 @@ mod tests {
         let status = response.status().as_u16();
         let body = axum::body::to_bytes(response.into_body(), usize::MAX);
         (status, body.await.unwrap().to_vec())
+    }
+
+    #[tokio::test]
+    async fn a_download_starts_before_the_file_is_compressed() {
+        // This file has no end.
+        let copy = CompressedCopy::new("/dev/urandom".as_ref(), "/nonexistent".as_ref());
+        let response = Arc::new(copy).send(&HeaderMap::new()).await.unwrap();
+        let first = response.into_body().into_data_stream().next().await;
+        assert!(first.unwrap().unwrap().starts_with(&[0x1f, 0x8b]));
+    }
+
+    #[tokio::test]
+    async fn the_stored_copy_continues_a_streamed_download() {
+        let directory = std::env::temp_dir().join(format!("sampan-stream-{}", std::process::id()));
+        let original = directory.join("original");
+        let content = String::from_iter((0..100_000_u64).map(|n| format!("{} ", n * n)));
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(&original, &content).unwrap();
+        let copy = Arc::new(CompressedCopy::new(&original, &directory));
+        let body = async |request: HeaderMap| {
+            let response = copy.send(&request).await.unwrap();
+            let body = axum::body::to_bytes(response.into_body(), usize::MAX);
+            body.await.unwrap()
+        };
+
+        let streamed = body(HeaderMap::new()).await;
+        let resume = HeaderMap::from_iter([(RANGE, "bytes=100000-".parse().unwrap())]);
+        let joined = [&streamed[..100_000], &body(resume).await[..]].concat();
+        fs::remove_dir_all(&directory).unwrap();
+
+        assert!(joined == streamed[..]);
+        let mut unpacked = String::new();
+        flate2::read::GzDecoder::new(&*joined)
+            .read_to_string(&mut unpacked)
+            .unwrap();
+        assert!(unpacked == content);
     }
 
     #[tokio::test]

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::machine::{Machine, WEB_URL, difference, fails};
-use crate::support::{Scratch, output, run, tools};
+use crate::support::machine::{Ended, Machine, WEB_URL, difference, fails};
+use crate::support::{Scratch, attempt, eventually, output, run, tools};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const ARCH: &str = if cfg!(target_arch = "aarch64") {
@@ -352,6 +352,47 @@ fn the_script_hands_over_whole_or_not_at_all() {
         calls.contains("sudo ") && !calls.contains("ecret"),
         "{calls}"
     );
+}
+
+#[test]
+fn a_download_outlasts_a_busy_server_and_a_silent_name_server() {
+    let scratch = stub_release();
+    let web = scratch.path().join("web");
+    let machine = Machine::new("busy");
+    let mut servers = machine.command("python3");
+    servers.args(["-c", include_str!("busy_servers.py")]);
+    let _servers = Ended(servers.arg(&web).spawn().unwrap());
+    eventually("the web server answers", || {
+        attempt(machine.command("curl").args(["-s", "127.0.0.1:8001"]))
+    });
+    machine.fake("sleep", "");
+    let install_from = |url: &str| {
+        let script = web.join("install.sh");
+        let line = format!("sed 's|{WEB_URL}|{url}|' {} | sh", script.display());
+        let mut command = machine.command("sh");
+        command.args(["-c", &line]);
+        command
+    };
+
+    machine.shell(
+        "printf 'nameserver 127.0.0.2\\nnameserver 127.0.0.3\\noptions timeout:6\\n' >/etc/resolv.conf",
+    );
+    assert!(run(&mut install_from("http://release.test:8001")).contains("ran: install"));
+    machine.calls();
+
+    for program in ["curl", "wget"] {
+        let said = run(&mut install_from("http://127.0.0.1:8001/busy"));
+        assert!(said.contains("ran: install"), "{program}: {said}");
+        assert_eq!(machine.calls().len(), 2, "{program}");
+
+        // A missing file is final, and an address that never answers is given up.
+        for (url, pauses) in [("http://127.0.0.1:8001/absent", 0), (WEB_URL, 12)] {
+            let told = fails(&mut install_from(url));
+            assert!(told.contains("nothing was done"), "{program}: {told}");
+            assert_eq!(machine.calls().len(), pauses, "{program} {url}");
+        }
+        machine.hide(program);
+    }
 }
 
 #[test]

@@ -43,6 +43,47 @@ read_stamp() {
 # @RELEASE@
 }
 
+# Prints the architecture of an executable, by the machine field of its ELF header; nothing for any other file.
+architecture_of() {
+    case $(od -An -tx1 -N20 "$1" 2>/dev/null | tr -d ' \n') in
+    7f454c46*3e00) echo amd64 ;;
+    7f454c46*b700) echo arm64 ;;
+    7f454c46*2800) echo armv7 ;;
+    esac
+}
+
+installed_executable() { sed -n '\|^file /etc/|d; s|^file \(.*/sampan\)$|\1|p' /etc/sampan/installed 2>/dev/null | head -n 1; }
+
+# Sets $arch to the architecture of the executable that suits this machine; empty if none does.
+find_architecture() {
+    case $(uname -m) in
+    x86_64 | amd64)
+        arch=amd64
+        [ "$(getconf LONG_BIT 2>/dev/null)" != 32 ] ||
+            say "warning: this is a 32-bit system on a 64-bit kernel, whose containerd may pull the wrong images; use the 64-bit edition" >&2
+        ;;
+    armv7*) arch=armv7 ;;
+    aarch64 | arm64 | armv8*)
+        # This kernel runs both, and 32-bit Raspberry Pi OS boots it too. A node's images are of its installed executable's
+        # architecture. A new one follows containerd, which pulls for its own, or else the system that will supply containerd.
+        for program in "$(installed_executable)" "$(command -v containerd)" /usr/sbin/containerd; do
+            arch=$(architecture_of "$program")
+            case $arch in arm*) return ;; esac
+        done
+        case $(getconf LONG_BIT 2>/dev/null || architecture_of /bin/sh) in 32 | armv7) arch=armv7 ;; *) arch=arm64 ;; esac
+        ;;
+    *) arch='' ;;
+    esac
+}
+
+require_architecture() {
+    [ -z "$arch" ] || return 0
+    case $(uname -m) in
+    arm*) fail "this processor ($(uname -m)) is too old, as in a Raspberry Pi 1 or the first Zero: 32-bit ARM needs ARMv7 or newer; nothing was done" ;;
+    *) fail "Sampan does not run on $(uname -m), only on amd64, arm64 and armv7; nothing was done" ;;
+    esac
+}
+
 # download URL FILE [CURL-OPTIONS]: resumes for as long as bytes arrive, with up to 60 attempts in an outage.
 # Until the first byte, the address may just be wrong, so it makes only $first_attempts.
 download() {
@@ -131,7 +172,6 @@ from_release() {
 }
 
 download_sampan() {
-    [ -n "$arch" ] || fail "no executable is released for $(uname -m), only for amd64 and arm64 (a 64-bit OS)"
     binary=$work/sampan-linux-$arch
     for asset in "sampan-linux-$arch.gz" "sampan-linux-$arch" ""; do
         [ -z "$(release_checksum "$asset")" ] || break
@@ -149,25 +189,33 @@ build_sampan() {
     fi
     has cargo || PATH=${HOME:-}/.cargo/bin:$PATH
     if ! has cargo; then
-        binary=$(sed -n '\|^file /etc/|d; s|^file \(.*/sampan\)$|\1|p' /etc/sampan/installed 2>/dev/null | head -n 1)
+        binary=$(installed_executable)
         [ -x "$binary" ] || binary=${SAMPAN_BIN_DIR:-/usr/local/bin}/sampan
         [ -x "$binary" ] || fail "building needs Rust 1.95 or newer (https://rustup.rs); or set SAMPAN_BINARY"
         say "Rust is not installed: using $binary as it is"
         return
     fi
+    # On a 64-bit kernel, Rust may be of the other architecture than containerd.
+    case $arch:$(cargo -vV | sed -n 's/^host: //p') in arm64:arm* | armv7:aarch64*) is_cross=1 ;; esac
+    build
+}
+
+# Builds the clone and sets $binary. With $is_cross, it is a static executable for $arch.
+build() {
     cargo --version | awk '{ split($2, v, "."); exit !(v[1] > 1 || v[2] >= 95) }' ||
         fail "building needs Rust 1.95 or newer, not $(cargo --version): run \`rustup update\`, or set SAMPAN_BINARY"
     has cc || install_compiler || fail "building needs a C compiler"
+    [ "$is_cross" = 0 ] || "$here/packaging/cross" --check "$arch" || exit 1
     if [ "$quick" = 1 ]; then build_quick; else build_optimised; fi
-    binary=$(cd "$here" && cd "${CARGO_TARGET_DIR:-target}" && pwd)/$profile/sampan
+    [ "$is_cross" = 1 ] || binary=$(cd "$here" && cd "${CARGO_TARGET_DIR:-target}" && pwd)/$profile/sampan
 }
 
 # The build that tests/run uses. There are no examples: asking for them gives the dependencies the features that they have
 # in the tests, so that nothing is compiled again there.
 build_quick() {
     say "building with little optimisation (under 15 minutes on two cores)"
-    (cd "$here" && cargo build --profile dev --locked --workspace --bin sampan --examples) ||
-        fail "the build failed"
+    profile=dev
+    cargo_build --workspace --bin sampan --examples || fail "the build failed"
     profile=debug
 }
 
@@ -189,7 +237,14 @@ build_optimised() {
     fi
 }
 
-cargo_build() { (cd "$here" && cargo build --profile "$profile" --locked); }
+# cargo_build [OPTIONS]: the options are those of a native build.
+cargo_build() {
+    if [ "$is_cross" = 1 ]; then
+        binary=$("$here/packaging/cross" --profile "$profile" "$arch")
+    else
+        (cd "$here" && cargo build --profile "$profile" --locked "$@")
+    fi
+}
 
 install_compiler() {
     say "installing a C compiler"
@@ -252,7 +307,7 @@ download_kubectl() {
     say "downloading kubectl $minor from $site"
     # A machine without internet access goes on without kubectl, and should not wait long for that.
     (first_attempts=2 && download "$site/stable-$minor.txt" "$work/version" 2>/dev/null) || return 1
-    kubectl=$site/$(tr -cd 'a-z0-9.-' <"$work/version")/bin/linux/$arch/kubectl
+    kubectl=$site/$(tr -cd 'a-z0-9.-' <"$work/version")/bin/linux/${arch%v7}/kubectl
     download "$kubectl.sha256" "$work/checksum" 2>/dev/null && download "$kubectl" "$work/kubectl-linux-$arch" &&
         has_checksum "$work/kubectl-linux-$arch" "$(head -c 64 "$work/checksum")"
 }
@@ -281,7 +336,7 @@ hand_over() {
 
 main() {
     set -eu
-    quick=0 profile=''
+    quick=0 is_cross=0 profile=''
     for word in "$@"; do
         shift
         if [ "$word" = --quick ]; then quick=1; else set -- "$@" "$word"; fi
@@ -291,14 +346,7 @@ main() {
     done
     [ "$(uname -s)" = Linux ] || fail "Sampan runs on Linux only"
     [ "$(id -u)" = 0 ] || has sudo || fail "run this as root, or install sudo"
-    case $(uname -m) in
-    x86_64 | amd64) arch=amd64 ;;
-    aarch64 | arm64) arch=arm64 ;;
-    *) arch='' ;;
-    esac
-    # 32-bit Raspberry Pi OS boots a 64-bit kernel.
-    [ -z "$arch" ] || [ "$(getconf LONG_BIT 2>/dev/null)" != 32 ] ||
-        say "warning: this is a 32-bit system on a 64-bit kernel, whose containerd may pull the wrong images; use the 64-bit edition" >&2
+    find_architecture
     here='' staged=''
     # When the script is piped, $0 is the shell.
     case ${0##*/} in *.sh) here=$(cd "$(dirname "$0")" && pwd) ;; esac
@@ -312,6 +360,7 @@ main() {
     [ -z "$release_key" ] || export SAMPAN_RELEASE_KEY="${SAMPAN_RELEASE_KEY:-$release_key}"
     binary=${SAMPAN_BINARY:-}
     case ${INSTALL_K3S_SKIP_DOWNLOAD:-} in true | binary) [ -n "$binary" ] || use_present_executable ;; esac
+    [ -n "$binary" ] || require_architecture
     if [ -n "$binary" ]; then :; elif [ -n "$release_url" ]; then download_sampan; else build_sampan; fi
     [ "$quick" = 0 ] || [ "$profile" = debug ] || say "warning: --quick has no effect, because nothing is built" >&2
     make_runnable

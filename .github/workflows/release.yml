@@ -15,11 +15,14 @@ jobs:
     strategy:
       matrix:
         include:
-          - { arch: amd64, target: x86_64-unknown-linux-musl, runner: ubuntu-24.04 }
-          - { arch: arm64, target: aarch64-unknown-linux-musl, runner: ubuntu-24.04-arm }
-    runs-on: ${{ matrix.runner }}
+          - { arch: amd64, target: x86_64-unknown-linux-musl, qemu: qemu-x86_64 }
+          - { arch: arm64, target: aarch64-unknown-linux-musl, qemu: qemu-aarch64 }
+          - { arch: armv7, target: armv7-unknown-linux-musleabihf, qemu: qemu-arm }
+    runs-on: ubuntu-24.04
     env:
+      ARCH: ${{ matrix.arch }}
       TARGET: ${{ matrix.target }}
+      QEMU: ${{ matrix.qemu }}
       RUSTUP_TOOLCHAIN: 1.95.0
     steps:
       - uses: actions/checkout@v4
@@ -28,12 +31,13 @@ jobs:
       - name: Install the toolchain
         run: |
           sudo apt-get update
-          sudo apt-get install -y musl-tools
+          sudo apt-get install -y qemu-user
           rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET"
+          pipx install cargo-zigbuild==0.24.1 --preinstall ziglang==0.17.1
       - name: Build
-        run: env "CC_${TARGET//-/_}=musl-gcc" cargo build --profile dist --locked --bin sampan --target "$TARGET"
+        run: packaging/cross "$ARCH"
       - name: Check that the executable runs and has the tag's version
-        run: '"target/$TARGET/dist/sampan" version | grep -F "sampan ${GITHUB_REF_NAME#v} "'
+        run: '"$QEMU" "target/$TARGET/dist/sampan" version | grep -F "sampan ${GITHUB_REF_NAME#v} "'
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.arch }}
@@ -90,8 +94,12 @@ jobs:
           packaging/release --out release --compression 9 "${sign[@]}" \
             --url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME" \
             --latest-url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/latest/download" \
-            --binary amd64=built/amd64/sampan --binary arm64=built/arm64/sampan
+            --binary amd64=built/amd64/sampan --binary arm64=built/arm64/sampan --binary armv7=built/armv7/sampan
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}
-        run: gh release create "$GITHUB_REF_NAME" release/* --verify-tag --generate-notes
+        # A pre-release does not become "latest", which kept copies of k3s.sh follow.
+        run: |
+          kind=()
+          case $GITHUB_REF_NAME in *-rc*) kind=(--prerelease) ;; esac
+          gh release create "$GITHUB_REF_NAME" release/* --verify-tag --generate-notes "${kind[@]}"

@@ -39,7 +39,7 @@ const INSTALLER: &str = include_str!("../../../install.sh");
 const MARKER: &str = "# @RELEASE@\n";
 /// Stays the running executable when an upgrade replaces the file.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
-const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
+const ARCHITECTURES: [&str; 3] = ["amd64", "arm64", "armv7"];
 
 #[derive(Debug, thiserror::Error)]
 enum ReleaseError {
@@ -314,10 +314,17 @@ pub fn checksums(sums: &str) -> Vec<(String, String)> {
         .collect()
 }
 
+/// The architecture in the names of this machine's release files.
 pub fn own_architecture() -> &'static str {
-    match std::env::consts::ARCH {
+    release_architecture(std::env::consts::ARCH)
+}
+
+/// Translates Rust's name of an architecture. Kubernetes calls `armv7` just `arm`.
+fn release_architecture(rust_name: &str) -> &str {
+    match rust_name {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
+        "arm" => "armv7",
         other => other,
     }
 }
@@ -373,6 +380,21 @@ mod tests {
             .args(["-c", &format!("printf %s {}", quoted(text))])
             .output();
         assert_eq!(output.unwrap().stdout, text.as_bytes());
+    }
+
+    #[test]
+    fn each_architecture_serves_the_other_two() {
+        let line = |arch| format!("{}  sampan-linux-{arch}.gz\n", "ab".repeat(32));
+        let sums = ARCHITECTURES.map(line).concat();
+        for (rust_name, others) in [
+            ("x86_64", ["arm64", "armv7"]),
+            ("aarch64", ["amd64", "armv7"]),
+            ("arm", ["amd64", "arm64"]),
+        ] {
+            let served = servable(&sums, release_architecture(rust_name));
+            assert_eq!(served, checksums(&others.map(line).concat()));
+        }
+        assert!(is_program("kubectl-linux-armv7") && is_program("runtime-linux-armv7.tar.gz"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `install.sh` and `sampan uninstall`, on machines made of namespaces: own network, own /etc, /run, /usr/local, /var.
 
+mod architectures;
 mod data_dir;
 mod piped;
 mod playbook;

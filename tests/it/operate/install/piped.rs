@@ -128,12 +128,13 @@ fn a_release_installs_upgrades_and_leaves_nothing() {
     assert!(left.is_empty(), "left after a purge: {left:#?}");
 }
 
-/// A release of [`STUB`] for both architectures, in `web` below the returned directory.
-fn stub_release() -> Scratch {
+/// A release of [`STUB`] for all architectures, in `web` below the returned directory.
+pub(super) fn stub_release() -> Scratch {
     let scratch = Scratch::new("stub");
     let stub = scratch.path().join("stub");
     std::fs::write(&stub, STUB).unwrap();
-    let options = ["amd64", "arm64"].map(|arch| format!("--binary={arch}={}", stub.display()));
+    let options =
+        ["amd64", "arm64", "armv7"].map(|arch| format!("--binary={arch}={}", stub.display()));
     release(&scratch.path().join("web"), &options);
     scratch
 }
@@ -143,8 +144,8 @@ fn a_release_is_complete_without_running_its_executables() {
     let scratch = stub_release();
     let web = scratch.path().join("web");
     let verified = shell_in(&web, "sha256sum --check SHA256SUMS");
-    assert_eq!(verified.lines().count(), 8, "{verified}");
-    for arch in ["amd64", "arm64"] {
+    assert_eq!(verified.lines().count(), 10, "{verified}");
+    for arch in ["amd64", "arm64", "armhf"] {
         let deb = format!("sampan_{}_{arch}.deb", env!("CARGO_PKG_VERSION"));
         let listed = shell_in(
             &web,

@@ -8,6 +8,7 @@ Install or upgrade Sampan and start it as a service.
 
   curl -fsSL BASE/install.sh | sh -s - [server|agent] [OPTIONS]    from a release
   ./install.sh [--quick] [server|agent] [OPTIONS]                 from a clone: builds first
+  ./install.sh --on USER@HOST [--quick] [server|agent] [OPTIONS]  builds here, and installs there over ssh
 
 --quick builds in a third of the time, but the executable is larger and slower. Run
 ./install.sh without it later to swap in the optimised one; containers keep running.
@@ -324,32 +325,62 @@ download_runtime() {
     export SAMPAN_RUNTIME_ARCHIVE="$work/$asset"
 }
 
-# sudo drops the environment, and a command line is public, so the variables travel in a private file.
-hand_over() {
+# Prints the variables that concern the installer or the service, as shell commands.
+print_variables() {
     env | sed -nE 's/^((SAMPAN|K3S|INSTALL_K3S|CONTAINERD)_[A-Za-z0-9_]*|(HTTPS?|NO)_PROXY|(https?|no)_proxy)=.*/\1/p' | while read -r name; do
         eval "[ -n \"\${$name+set}\" ]" || continue
         printf "export %s='%s'\n" "$name" "$(eval "printf '%s' \"\$$name\"" | sed "s/'/'\\\\''/g")"
-    done >"$work/environment"
+    done
+}
+
+# sudo drops the environment, and a command line is public, so the variables travel in a private file.
+hand_over() {
+    print_variables >"$work/environment"
     # shellcheck disable=SC2016 # the inner shell expands these
     as_root sh -c '. "$1" && shift && exec "$@"' sh "$work/environment" "$binary" install "$@"
 }
 
+advise_on_quick_build() {
+    if [ "$profile" != debug ] || [ "$dry_run" = 1 ]; then return; fi
+    say "this quick build is larger and slower than the optimised one, and needs more memory"
+    say "run ./install.sh${board:+ --on $board} later to swap that in; your options are kept, and containers keep running"
+}
+
 main() {
     set -eu
-    quick=0 is_cross=0 profile=''
+    quick=0 dry_run=0 is_remote=0 is_cross=0 profile='' board='' previous_word=''
     for word in "$@"; do
         shift
-        if [ "$word" = --quick ]; then quick=1; else set -- "$@" "$word"; fi
-        case $word in -h | --help) usage && return ;; esac
+        [ "$previous_word" != --on ] || word=--on=$word
+        previous_word=$word
+        case $word in
+        -h | --help) usage && return ;;
+        --quick) quick=1 && continue ;;
+        --on) is_remote=1 && continue ;;
+        --on=*) is_remote=1 board=${word#*=} && continue ;;
+        --dry-run) dry_run=1 ;;
         # A witness has no API to use kubectl on, and runs no containers.
-        case $word in --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 SAMPAN_SKIP_RUNTIME=1 ;; esac
+        --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 SAMPAN_SKIP_RUNTIME=1 ;;
+        esac
+        set -- "$@" "$word"
     done
-    [ "$(uname -s)" = Linux ] || fail "Sampan runs on Linux only"
-    [ "$(id -u)" = 0 ] || has sudo || fail "run this as root, or install sudo"
-    find_architecture
     here='' staged=''
     # When the script is piped, $0 is the shell.
     case ${0##*/} in *.sh) here=$(cd "$(dirname "$0")" && pwd) ;; esac
+    if [ "$is_remote" = 1 ]; then
+        if [ -z "$here" ] || [ ! -f "$here/packaging/remote.sh" ]; then
+            fail "--on works only in a clone: run this script on that machine instead; nothing was done"
+        fi
+        # shellcheck source=/dev/null # it is checked by itself
+        . "$here/packaging/remote.sh"
+        install_on_board "$@"
+        advise_on_quick_build
+        return
+    fi
+
+    [ "$(uname -s)" = Linux ] || fail "Sampan runs on Linux only"
+    [ "$(id -u)" = 0 ] || has sudo || fail "run this as root, or install sudo"
+    find_architecture
     work=$(mktemp -d)
     trap 'rm -rf "$work"; [ -z "$staged" ] || as_root rm -f "$staged"' EXIT
     trap 'exit 130' HUP INT TERM
@@ -374,10 +405,7 @@ main() {
         fi
     fi
     hand_over "$@"
-    if [ "$profile" = debug ]; then
-        say "this quick build is larger and slower than the optimised one, and needs more memory"
-        say "run ./install.sh later to swap that in; your options are kept, and containers keep running"
-    fi
+    advise_on_quick_build
 }
 
 # The braces make a line that is cut short a syntax error. Standard input is the script itself when it is piped.

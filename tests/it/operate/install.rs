@@ -4,6 +4,7 @@ mod architectures;
 mod data_dir;
 mod piped;
 mod playbook;
+mod remote;
 
 use std::path::Path;
 

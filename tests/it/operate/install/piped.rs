@@ -446,6 +446,9 @@ fn a_clone_is_built_with_the_profile_that_fits_into_memory() {
     ] {
         assert!(said.contains(expected), "{said}");
     }
+    let said = run(install.arg("--dry-run"));
+    assert!(said.contains("--node-name=n --dry-run"), "{said}");
+    assert!(!said.contains("larger and slower"), "{said}");
 }
 
 #[test]

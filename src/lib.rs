@@ -34,7 +34,8 @@
 //! | `base/util` | 0 | `disk`, the one way to read and replace our files; clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |
 //! | `base/duration` | 0 | the parser of Go durations, pure (`util` re-exports it) |
 //! | `base/yaml` | 0 | the YAML files of users: encodings, documents, and errors that quote no password; pure |
-//! | `base/reasons` | 0 | the texts in conditions, events and errors that `sampan why` reads, defined once for writer and reader; pure |
+//! | `base/reasons` | 0 | the texts in conditions, events and errors that `sampan why`, the installer or another component reads, defined once for writer and reader; pure |
+//! | `base/lock` | 0 | locks between our processes that another account cannot hold; whose a process or an abstract socket is |
 //! | `base/no-histogram` | 0 | takes the place of one of openraft's dependencies, which holds 25 MiB |
 //! | `base/config` | 1 | the option table and resolved settings |
 //! | `base/pki` | 1 | certificate authorities, leaf certificates, tokens, kubeconfig |

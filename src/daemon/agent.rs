@@ -271,7 +271,7 @@ impl Rounds<'_> {
         cluster: ClusterInfo,
         shutdown: Shutdown,
     ) -> anyhow::Result<()> {
-        let _claim = sampan_network::claim()?;
+        let _claim = crate::node_claim::claim()?;
         let runtime = Arc::new(SharedRuntime::default());
         let result = self.repeat(identity, cluster, &runtime, &shutdown).await;
         shutdown.trigger();

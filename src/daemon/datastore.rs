@@ -262,7 +262,7 @@ async fn fetch_shared_files(
     let tls = directory.join("tls");
     let node_key = match has_node {
         // The claim only checks that no other node runs on this machine.
-        true => Some(sampan_network::claim().map(|_| JoinerKey::load_or_generate(&tls))??),
+        true => Some(crate::node_claim::claim().map(|_| JoinerKey::load_or_generate(&tls))??),
         false => None,
     };
     let request = JoinRequest {

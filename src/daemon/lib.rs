@@ -32,6 +32,7 @@ mod lease_timing;
 mod logging;
 mod lost_records;
 mod node;
+mod node_claim;
 mod notify;
 mod option_warnings;
 mod parts;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::support::cargo_metadata;
 
 /// Below every layer: any crate may use these.
-const SHARED: [&str; 3] = ["duration", "yaml", "reasons"];
+const SHARED: [&str; 4] = ["duration", "yaml", "reasons", "lock"];
 
 /// Actors: never each other, never the store, never the API server.
 const ACTOR: &str = "client netlink cri host";
@@ -18,6 +18,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("duration", ""),
     ("yaml", ""),
     ("reasons", ""),
+    ("lock", ""),
     ("api", ""),
     ("util", ""),
     ("types", "api util"),

@@ -6,7 +6,7 @@ mod scratch;
 
 use std::fs::{File, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt, MetadataExt as _};
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -50,20 +50,8 @@ pub fn lock(data_dir: &Path) -> anyhow::Result<File> {
         )
     })?;
     let path = data_dir.join("lock");
-    let file = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .mode(disk::PUBLIC)
-        .open(&path)
-        .with_context(|| {
-            format!(
-                "cannot write {}; make its disk writable, or choose another directory with --data-dir",
-                path.display()
-            )
-        })?;
-    match file.try_lock() {
-        Ok(()) => {
+    match sampan_lock::lock_file(&path) {
+        Ok(file) => {
             if let Err(error) = note_process(&file) {
                 // Only the lock matters. A server with a full disk must start, so that the user can delete something.
                 tracing::error!(path = %path.display(), %error, "cannot write the PID to the lock file");
@@ -74,9 +62,12 @@ pub fn lock(data_dir: &Path) -> anyhow::Result<File> {
             "another sampan already runs on {}; stop it, or give another --data-dir",
             data_dir.display()
         ),
-        Err(TryLockError::Error(error)) => {
-            Err(error).with_context(|| format!("cannot lock {}", path.display()))
-        }
+        Err(TryLockError::Error(error)) => Err(error).with_context(|| {
+            format!(
+                "cannot write {}; make its disk writable, or choose another directory with --data-dir",
+                path.display()
+            )
+        }),
     }
 }
 
@@ -96,14 +87,11 @@ fn note_process(file: &File) -> io::Result<()> {
     written
 }
 
-/// Whether a process holds the lock. `None` if there is no lock file.
+/// Whether a process of root or of the directory's owner holds the lock. `None` if there is no lock file to read.
 pub fn is_running(data_dir: &Path) -> Option<bool> {
     let file = File::open(data_dir.join("lock")).ok()?;
     // A shared lock does not block concurrent checks, and is released when the file is closed.
-    Some(matches!(
-        file.try_lock_shared(),
-        Err(TryLockError::WouldBlock)
-    ))
+    Some(sampan_lock::is_locked(&file))
 }
 
 /// When the running process took the lock, in Unix seconds. `None` if the clock has since been set back to before that

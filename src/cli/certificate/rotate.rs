@@ -2,7 +2,7 @@
 //!
 //! The command has no state. The servers hold the phase, and the cluster works in each one for any length of time.
 
-use std::fs::File;
+use std::fs::TryLockError;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -85,11 +85,12 @@ pub(super) fn run(settings: &Settings, matches: &ArgMatches) -> anyhow::Result<(
         grace: duration(GRACE),
         timeout: duration(TIMEOUT),
     };
-    let lock = File::open(&driver.dir)?;
-    ensure!(
-        lock.try_lock().is_ok(),
-        "another `sampan certificate {NAME}` runs on this server"
-    );
+    let _lock = match sampan_lock::lock_directory(&driver.dir) {
+        Err(TryLockError::WouldBlock) => {
+            bail!("another `sampan certificate {NAME}` runs on this server")
+        }
+        lock => lock.with_context(|| format!("cannot lock {}", driver.dir.display()))?,
+    };
     let custom = match matches.get_one::<PathBuf>(PATH_OPTION) {
         Some(dir) => custom_keys(dir)?,
         None => CustomKeys::default(),

@@ -3,6 +3,7 @@
 //! containerd has a supervisor of its own and keeps running when the node's other components are restarted, so this entry
 //! only starts it once and forwards its state.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -153,6 +154,7 @@ async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
     }
     if settings.endpoint.is_none() {
         record_directories(&node.journal, &settings.state_dir())?;
+        protect_supervisor_lock(&settings.state_dir())?;
     }
     results::remove_torn(Path::new(results::CACHE_DIR));
     match supervisor::start(&settings, &node.watcher, &node.process_shutdown).await {
@@ -162,6 +164,19 @@ async fn start_once(node: &NodeHost) -> anyhow::Result<RuntimeHandle> {
         }
         started => started.context("container runtime"),
     }
+}
+
+/// Gives the supervisor a new, private lock file. It waits for that lock, and would create a file that any account can hold.
+fn protect_supervisor_lock(state: &Path) -> Result<(), disk::Error> {
+    /// As the supervisor creates the directory.
+    const SEARCHABLE: u32 = 0o711;
+
+    let path = state.join("supervisor.lock");
+    if disk::entry(&path)?.is_some_and(|file| file.mode() & 0o777 == disk::PRIVATE) {
+        return Ok(());
+    }
+    disk::create_dir(state, SEARCHABLE)?;
+    disk::write_volatile(&path, disk::PRIVATE, std::io::empty())
 }
 
 fn record_directories(journal: &Journal, state: &Path) -> anyhow::Result<()> {

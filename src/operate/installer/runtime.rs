@@ -3,12 +3,11 @@
 //! Each archive is unpacked into `runtime/SHA256`. The links in `bin`, which a node searches first, lead through
 //! `runtime/current`, so one rename switches all programs. While that link leads nowhere, the node uses the host's runtime.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use sampan_util::disk;
 
@@ -35,8 +34,6 @@ const HOST: &str = "host";
 const STAGING: &str = "staging";
 const STORE: &str = "containerd/root/io.containerd.metadata.v1.bolt/meta.db";
 const STORE_COPY: &str = "containerd/meta.db.before-upgrade";
-const LOCK_ATTEMPTS: usize = 10;
-const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 pub struct PrivateRuntime {
     agent_dir: PathBuf,
@@ -58,7 +55,7 @@ impl Drop for Candidate {
 
 /// Unless it is committed, the next [`PrivateRuntime::recover`] after its end rolls it back.
 pub struct Trial {
-    _lock: File,
+    _lock: sampan_lock::DirectoryLock,
 }
 
 impl PrivateRuntime {
@@ -208,16 +205,13 @@ impl PrivateRuntime {
         Ok(true)
     }
 
-    /// A trial holds the lock for minutes, and [`Self::is_interrupted`] for an instant, which must not look the same.
+    /// `None` while a trial holds the lock.
     fn lock(&self) -> Result<Option<Trial>, Error> {
-        let directory = File::open(self.path("")).map_err(Error::io("read", self.path("")))?;
-        for _ in 0..LOCK_ATTEMPTS {
-            if directory.try_lock().is_ok() {
-                return Ok(Some(Trial { _lock: directory }));
-            }
-            std::thread::sleep(LOCK_RETRY);
+        match sampan_lock::lock_directory(&self.path("")) {
+            Ok(lock) => Ok(Some(Trial { _lock: lock })),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(Error::io("lock", self.path(""))(error)),
         }
-        Ok(None)
     }
 
     /// A newer containerd migrates its metadata. A rollback goes on with the migrated file, because the copy does not

@@ -3,13 +3,14 @@
 //! During the trial a shell script stands at the executable's path. It runs the new executable only while the upgrading
 //! process lives, and otherwise puts the old one back. So recovery from a power cut depends on neither executable.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{ErrorKind, Read as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use sampan_lock::DirectoryLock;
 use sampan_util::disk;
 
 use crate::arguments::Arguments;
@@ -22,6 +23,8 @@ use crate::wait::Node;
 use crate::{Error, Manifest, PreviousInstallation, Refusal, Report, files};
 
 /// Beside the executable, because renames must stay on one file system.
+/// A running upgrade holds its lock.
+const LOCKED_DIRECTORY: &str = "/etc/sampan";
 const DIRECTORY: &str = ".sampan-upgrade";
 const DOWNLOAD: &str = "download";
 /// The new executable during the trial. Afterwards a link to the installed one, which the CNI plugin's links lead through.
@@ -39,7 +42,7 @@ pub struct Upgrade {
     started: Option<StartedService>,
     /// The script takes this open file as the sign that the trial is on.
     candidate: Option<File>,
-    _lock: File,
+    _lock: DirectoryLock,
 }
 
 impl Upgrade {
@@ -48,8 +51,13 @@ impl Upgrade {
         let installed = previous.manifest.zip(previous.arguments);
         let (manifest, arguments) = installed.ok_or(Refusal::NotInstalled)?;
         let executable = manifest.executables().next().ok_or(Refusal::Packaged)?;
-        let lock = File::open("/etc/sampan").map_err(Error::io("read", "/etc/sampan"))?;
-        lock.try_lock().map_err(|_| Refusal::UpgradeRunning)?;
+        let lock = match sampan_lock::lock_directory(Path::new(LOCKED_DIRECTORY)) {
+            Ok(lock) => lock,
+            Err(TryLockError::WouldBlock) => return Err(Refusal::UpgradeRunning.into()),
+            Err(TryLockError::Error(error)) => {
+                return Err(Error::io("lock", LOCKED_DIRECTORY)(error));
+            }
+        };
         let upgrade = Self {
             executable: executable.to_owned(),
             manifest,

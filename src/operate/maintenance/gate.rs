@@ -21,6 +21,8 @@ use tokio::time::Instant;
 
 const NAMESPACE: &str = "kube-system";
 /// In the container's environment, by which its process is found.
+/// The account of the test Pod.
+const POD_USER: u32 = 65535;
 const VARIABLE: &str = "SAMPAN_HEALTH_GATE";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -166,7 +168,7 @@ impl Gate<'_> {
             "automountServiceAccountToken": false,
             "terminationGracePeriodSeconds": 0,
             "tolerations": [{"operator": "Exists"}],
-            "securityContext": {"runAsNonRoot": true, "runAsUser": 65535, "seccompProfile": {"type": "RuntimeDefault"}},
+            "securityContext": {"runAsNonRoot": true, "runAsUser": POD_USER, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{
                 "name": "gate",
                 "image": image.unwrap_or(sampan_kubelet::runtime::pause::NAME),
@@ -248,7 +250,9 @@ fn network_of(id: &str) -> Option<Namespace> {
         let environment = std::fs::read(process.join("environ")).ok()?;
         let mut variables = environment.split(|byte| *byte == 0);
         variables.find(|found| *found == variable.as_bytes())?;
-        Namespace::open(process.join("ns/net")).ok()
+        // Any account can set the variable.
+        let is_pod = sampan_lock::process::runs_as(&process, &[POD_USER]);
+        is_pod.then(|| Namespace::open(process.join("ns/net")).ok())?
     })
 }
 

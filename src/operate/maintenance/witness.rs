@@ -2,13 +2,13 @@
 //!
 //! Each side records its own work before it asks for the other's, so at least one of them sees the other.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sampan_client::{Client, Error, HttpsTransport, crd};
 use sampan_cluster::ha::peer::{PeerNetwork, Service, UNKNOWN_REQUEST};
+use sampan_lock::DirectoryLock;
 use sampan_store::raft::{CallError, MemberStatus};
 use sampan_types::reboot::RebootPlan;
 use serde::{Deserialize, Serialize};
@@ -43,9 +43,7 @@ impl Source {
                 activity.rebooting = plan.run.and_then(|run| run.node().map(str::to_owned));
             }
             Self::Witness { data_dir } => {
-                let free =
-                    File::open(data_dir).and_then(|directory| Ok(directory.try_lock_shared()?));
-                activity.is_upgrading = free.is_err();
+                activity.is_upgrading = sampan_lock::is_directory_locked(data_dir).unwrap_or(true);
             }
         }
         Ok(activity)
@@ -67,10 +65,8 @@ pub async fn ask(network: &PeerNetwork, member: &MemberStatus) -> Result<Activit
 }
 
 /// Reboots wait while the result is open. An upgrade that dies leaves no lock behind.
-pub fn lock_for_upgrade(data_dir: &Path) -> io::Result<File> {
-    let directory = File::open(data_dir)?;
-    directory.lock()?;
-    Ok(directory)
+pub fn lock_for_upgrade(data_dir: &Path) -> io::Result<DirectoryLock> {
+    Ok(sampan_lock::lock_directory(data_dir)?)
 }
 
 /// Asks the leader through the witness on this machine.

@@ -67,22 +67,32 @@ pub(super) fn is_clock_synchronised() -> bool {
 
 /// Whether restic writes here, as for the leader's backup of the cluster or its prune.
 pub(super) fn is_backing_up() -> Result<bool, disk::Error> {
-    let entries = disk::list(Path::new("/proc"))?.unwrap_or_default();
-    let mut lines = entries
-        .iter()
-        .filter_map(|process| disk::read(&process.join("cmdline")).ok()?);
-    Ok(lines.any(|line| {
-        let mut words = line.split(|byte| *byte == 0);
-        words
-            .next()
-            .is_some_and(|program| program.ends_with(b"restic"))
-            && words.any(|word| {
-                matches!(
-                    word,
-                    b"backup" | b"copy" | b"forget" | b"prune" | b"restore"
-                )
-            })
-    }))
+    let processes = disk::list(Path::new("/proc"))?.unwrap_or_default();
+    Ok(processes.iter().any(|process| is_backup(process)))
+}
+
+/// Whether this directory of `/proc` is that of a restic which writes.
+///
+/// Only root's processes outside containers count: any account, and any Pod, can call itself restic.
+pub fn is_backup(process: &Path) -> bool {
+    let pid_namespace = |process: &Path| std::fs::read_link(process.join("ns/pid")).ok();
+    let command_line = disk::read(&process.join("cmdline")).ok().flatten();
+    command_line.is_some_and(|line| is_writing_restic(&line))
+        && sampan_lock::process::is_trusted(process)
+        && pid_namespace(process) == pid_namespace(Path::new("/proc/self"))
+}
+
+fn is_writing_restic(command_line: &[u8]) -> bool {
+    let mut words = command_line.split(|byte| *byte == 0);
+    words
+        .next()
+        .is_some_and(|program| program.ends_with(b"restic"))
+        && words.any(|word| {
+            matches!(
+                word,
+                b"backup" | b"copy" | b"forget" | b"prune" | b"restore"
+            )
+        })
 }
 
 pub(super) fn boot_id() -> Result<Option<String>, disk::Error> {

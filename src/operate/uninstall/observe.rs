@@ -1,6 +1,6 @@
 //! Finds sampan's processes, mounts and files on this machine.
 
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
@@ -241,16 +241,12 @@ pub(super) fn inspect_locations(
     reason = "the uninstall then fails to take the lock"
 )]
 fn holder(data_dir: &Path) -> Option<i32> {
-    let path = data_dir.join("lock");
-    let file = File::open(&path).ok()?;
-    match file.try_lock() {
-        Err(TryLockError::WouldBlock) => {
-            let text = fs::read_to_string(&path).ok()?;
-            let pid = text.trim().parse().unwrap_or(0);
-            (pid != std::process::id().cast_signed()).then_some(pid)
-        }
-        _ => None,
+    if !sampan_data_dir::is_running(data_dir)? {
+        return None;
     }
+    let text = fs::read_to_string(data_dir.join("lock")).ok()?;
+    let pid = text.trim().parse().unwrap_or(0);
+    (pid != std::process::id().cast_signed()).then_some(pid)
 }
 
 pub(super) fn mounts_below(mount_table: &[MountInfo], folders: &[&Path]) -> Vec<PathBuf> {

@@ -59,12 +59,13 @@ fn machine(process: &Path) -> Option<(PathBuf, u64, u64)> {
 }
 
 /// The processes of this machine. Excludes nested machines (a container or chroot with its own sampan), whose processes
-/// have the same paths in their arguments.
+/// have the same paths in their arguments, and other accounts, which can choose theirs.
 pub(super) fn all() -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let ours = machine(Path::new("/proc/self"));
     entries
         .filter(|entry| machine(&entry.path()) == ours)
+        .filter(|entry| sampan_lock::process::is_trusted(&entry.path()))
         .filter_map(|entry| {
             let pid = entry.file_name().to_str()?.parse().ok()?;
             Process::read(pid)

@@ -25,6 +25,7 @@ const ENTRIES: &[&str] = &[
     "k3s-mode",
     sampan_installer::last_start::RECORD_FILE,
     "lock",
+    sampan_lock::FALLBACK_FILE,
     "migrate-staging",
     "release.new",
     "release.partial",

@@ -112,7 +112,7 @@ impl<S: Server> Controller<S> {
             // A machine on its way down still looks healthy to the next run.
             Some(run) if run.cancelled && run.step != Step::Rebooting => run.abandon("cancelled"),
             Some(run) if api.clock.timestamp() > run.not_after && run.step < Step::Rebooting => {
-                run.abandon("the time is up")
+                order::time_out(&mut plan, self.server.name())
             }
             Some(run) => {
                 api.again_after(POLL_INTERVAL);

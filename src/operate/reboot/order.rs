@@ -8,7 +8,7 @@ use sampan_client::ObjectKey;
 use sampan_client::nodes::{self, annotation};
 use sampan_client::runtime::{Action, Plan, WriteMode};
 use sampan_types::keys;
-use sampan_types::reboot::window::Window;
+use sampan_types::reboot::window::{self, Window};
 use sampan_types::reboot::{Order, RebootPlan, Step};
 use serde_json::{Value, json};
 
@@ -39,6 +39,7 @@ fn warning(plan: &RebootPlan, node: &str) -> Option<String> {
             let failure = failure.filter(|failure| failure.node == node)?;
             Some(format!("{failure}. {advice}"))
         })
+        .or_else(|| timeout_warning(plan, node))
         .or_else(|| missed_warning(plan.window.as_ref()?, node))
 }
 
@@ -92,6 +93,37 @@ pub(super) fn writes(stored: &RebootPlan, plan: &RebootPlan, nodes: &[Arc<Node>]
     writes
 }
 
+/// Ends a run whose time is up. No terminal follows a weekly one, so the `leader` shows a warning. The window stays on.
+pub(super) fn time_out(plan: &mut RebootPlan, leader: &str) {
+    let Some(run) = &mut plan.run else {
+        return;
+    };
+    let node = run.node().unwrap_or_default();
+    let cause = match &run.obstacle {
+        Some(obstacle) => format!("the time ran out while {node} waited: {obstacle}"),
+        None => format!("the time ran out before {node} was rebooted"),
+    };
+    run.abandon(&cause);
+    if let Some(window) = plan.window.as_mut().filter(|_| run.unattended) {
+        // It counts as a missed opening, whose warning does not hold up the next one.
+        window.hold_up(run.not_after - window::LENGTH, leader, cause.clone());
+        run.obstacle = Some(cause);
+    }
+}
+
+/// Lasts until the next run, or until the window is set again. Only [`time_out`] leaves an obstacle on a run that has ended.
+fn timeout_warning(plan: &RebootPlan, node: &str) -> Option<String> {
+    let missed = plan.window.as_ref()?.missed.as_ref()?;
+    let ended = plan.run.as_ref().filter(|run| run.node().is_none())?;
+    let cause = ended.obstacle.as_ref()?;
+    (missed.node == node && missed.count < 2).then(|| {
+        format!(
+            "the weekly reboot was cancelled, because {cause}. It is tried again next week; to reboot now, run \
+             `sudo sampan node reboot --all --if-needed`"
+        )
+    })
+}
+
 fn missed_warning(window: &Window, node: &str) -> Option<String> {
     let missed = window
         .missed
@@ -108,6 +140,33 @@ fn missed_warning(window: &Window, node: &str) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_weekly_run_whose_time_is_up_is_a_warning_and_leaves_the_window_on() {
+        for is_weekly in [true, false] {
+            let run = json!({"queue": ["a", "b"], "step": "Waiting", "unattended": is_weekly,
+                "notAfter": "2027-01-03T06:00:00Z", "obstacle": "a backup is running"});
+            let plan = json!({"metadata": {}, "window": {"day": "sun"}, "run": run});
+            let mut plan: RebootPlan = serde_json::from_value(plan).unwrap();
+            time_out(&mut plan, "pi");
+
+            let cause = "the time ran out while a waited: a backup is running";
+            let run = plan.run.as_ref().unwrap();
+            assert_eq!(run.log, [format!("{cause}; not done: a, b")]);
+            assert_eq!(
+                warning(&plan, "pi").is_some_and(|text| text.contains(cause)),
+                is_weekly
+            );
+            assert_eq!(warning(&plan, "a"), None);
+            assert_eq!(
+                (&run.failure, &plan.window.as_ref().unwrap().failure),
+                (&None, &None)
+            );
+
+            plan.run = Some(Default::default());
+            assert_eq!(warning(&plan, "pi"), None);
+        }
+    }
 
     #[test]
     fn the_second_missed_opening_is_a_warning_once_it_is_over() {

@@ -7,6 +7,7 @@ use sampan_check::Report;
 use sampan_config::Settings;
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, check_key};
 use sampan_diagnose::{Layer, LocalNode, Source};
+use sampan_reasons::status::PROBLEMS_LINE;
 use serde_json::{Value, json};
 
 use crate::status::ClientConfig;
@@ -96,7 +97,7 @@ pub(crate) fn lines(list: &Result<ProblemList, String>, node: &str, own: &Report
         }
     };
 
-    let mut lines = vec![format!("problems: {summary}")];
+    let mut lines = vec![format!("{PROBLEMS_LINE}{summary}")];
     for problem in others {
         let silenced = if problem.silenced { " (silenced)" } else { "" };
         lines.push(format!(

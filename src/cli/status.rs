@@ -18,6 +18,7 @@ use sampan_daemon::components::{Disabled, tunnel_status};
 use sampan_diagnose::disk::largest_paths;
 use sampan_net::{TcpDialer, Trust};
 use sampan_pki::{CertificateInfo, Identity, PrivateKey};
+use sampan_reasons::status::{NODE_LINE, NOT_INSTALLED, SERVER_LINE};
 use sampan_reboot::command as reboot;
 use sampan_util::disk;
 use serde_json::json;
@@ -155,7 +156,7 @@ async fn show_readiness(
     let (health, nodes) = fetch_health(&client_config).await?;
     if settings.is_trial {
         // Its nodes and backups are the real cluster's.
-        ready_word.inspect(|word| out.say(format_args!("server: {word}")));
+        ready_word.inspect(|word| out.say(format_args!("{SERVER_LINE}{word}")));
         return Ok(());
     }
     if let Some(why) = (health.lines()).find_map(|line| line.strip_prefix("[-]etcd-quota failed: "))
@@ -231,10 +232,9 @@ fn read_own_file(path: &Path) -> anyhow::Result<String> {
             "run this with sudo: only root can read {}",
             path.display()
         )),
-        ErrorKind::NotFound | ErrorKind::NotADirectory => Err(cause).context(format!(
-            "cannot read {}. Run `sudo sampan install` first, or give the right --data-dir",
-            path.display()
-        )),
+        ErrorKind::NotFound | ErrorKind::NotADirectory => {
+            Err(cause).context(NOT_INSTALLED.format([&path.display()]))
+        }
         _ => Err(disk::Error::unreadable(path, cause).into()),
     })
 }
@@ -388,7 +388,7 @@ struct Report {
 impl Report {
     fn of(health: &str, nodes: &[Node], own: &LocalNode, ready_word: &str) -> Self {
         let mut report = Self {
-            lines: vec![format!("server: {ready_word}")],
+            lines: vec![format!("{SERVER_LINE}{ready_word}")],
             is_ready: false,
         };
         let failing = health
@@ -396,16 +396,18 @@ impl Report {
             .filter_map(|line| line.strip_prefix("[-]part/"));
         report
             .lines
-            .extend(failing.map(|line| format!("server: {line}")));
+            .extend(failing.map(|line| format!("{SERVER_LINE}{line}")));
         for node in nodes {
             let name = node.metadata.name.as_deref().unwrap_or_default();
             let is_own = node.metadata.name.is_some() && node.metadata.name == own.name;
             let (ready, why) = readiness(node, own.since.filter(|_| is_own));
             report.is_ready |= ready && is_own;
             report.lines.push(match pressure(node) {
-                _ if !ready => format!("node {name}: not ready: {why}"),
-                Some(resource) => format!("node {name}: evicts Pods: it is short of {resource}"),
-                None => format!("node {name}: {ready_word}"),
+                _ if !ready => format!("{NODE_LINE}{name}: not ready: {why}"),
+                Some(resource) => {
+                    format!("{NODE_LINE}{name}: evicts Pods: it is short of {resource}")
+                }
+                None => format!("{NODE_LINE}{name}: {ready_word}"),
             });
         }
         report

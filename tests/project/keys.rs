@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-fn product_files(path: &Path) -> Vec<PathBuf> {
+pub fn product_files(path: &Path) -> Vec<PathBuf> {
     if path
         .file_stem()
         .is_some_and(|stem| stem == "tests" || stem == "target")

@@ -9,4 +9,5 @@ mod layers;
 mod licences;
 mod manual;
 mod released_types;
+mod sentences;
 mod support;

@@ -18,6 +18,10 @@ pub fn health_checks(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
 /// The response of `/readyz/NAME`, with the reason.
 pub const CHECK_FAILED: Template<1> = Template::new("internal server error: {}");
 
+/// The refusal of what a Kubernetes minor has added: the addition, that minor, and the servers that are older.
+pub const AWAITS_UPGRADE: Template<3> =
+    Template::new("{} cannot be used until every server runs Kubernetes 1.{}: upgrade {}");
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreFault {
     NoQuorum,

@@ -10,6 +10,7 @@ pub const IP_FORWARDING: &str = "IP forwarding";
 pub const FIREWALL: &str = "firewall";
 pub const IPTABLES_LEGACY: &str = "iptables-legacy";
 pub const OTHER_NODES: &str = "other nodes";
+pub const CNI_PLUGIN: &str = "CNI plugin";
 pub const UPSTREAM_DNS: &str = "upstream DNS";
 
 /// How the warning of a filling disk names the amount of data that was set aside on it.
@@ -18,6 +19,9 @@ pub const REPLACED_DATA: Template<1> =
 
 /// How a result of [`OTHER_NODES`] names the other node.
 const PEER: Template<1> = Template::new("the Pods of {}");
+
+/// How a result of [`OTHER_NODES`] begins if no packet gets through: the [`peer`] with its range, and the advice.
+pub const UNREACHABLE: Template<2> = Template::new("cannot reach {}; {}");
 
 pub fn peer(node: &str) -> String {
     PEER.format([&node])
@@ -32,6 +36,12 @@ pub enum Severity {
 }
 
 impl Severity {
+    /// Whether a line has this severity. Unlike a [`CheckResult`], a warning about an option names no check.
+    pub fn marks(self, line: &str) -> bool {
+        line.split_once(": ")
+            .is_some_and(|(label, _)| label == self.label())
+    }
+
     fn label(self) -> &'static str {
         match self {
             Self::Warning => "warning",
@@ -70,6 +80,11 @@ impl<'a> CheckResult<'a> {
             .filter(|_| self.check == OTHER_NODES)?;
         rest.split([' ', ';']).next()
     }
+
+    /// The node that no packet reaches. A path with a wrong MTU still carries small requests.
+    pub fn unreachable_peer(&self) -> Option<&'a str> {
+        self.peer().filter(|_| UNREACHABLE.begins(self.message))
+    }
 }
 
 impl fmt::Display for CheckResult<'_> {
@@ -88,6 +103,29 @@ impl fmt::Display for CheckResult<'_> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn only_a_path_without_any_answer_is_unreachable() {
+        let written = UNREACHABLE.format([&peer("c"), &"check the node"]);
+        for (message, expected) in [
+            (written.as_str(), Some("c")),
+            (
+                "cannot reach the Pods of c (10.42.1.0/24); if the node is running, port 8472/udp is blocked",
+                Some("c"),
+            ),
+            (
+                "cannot probe the Pods of c (10.42.1.0/24): cannot reach the socket; retry",
+                None,
+            ),
+            ("no route to the Pods of b; nodes need", None),
+        ] {
+            let line = format!("warning: other nodes: {message}");
+            assert_eq!(
+                CheckResult::parse(&line).unwrap().unreachable_peer(),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn released_lines_are_read_and_written_unchanged() {

@@ -47,6 +47,11 @@ impl<const N: usize> Template<N> {
     pub fn is_in(self, text: &str) -> bool {
         self.find(text).is_some()
     }
+
+    /// Whether `text` starts with the words before the first field.
+    pub(crate) fn begins(self, text: &str) -> bool {
+        text.starts_with(self.0.split("{}").next().unwrap_or_default())
+    }
 }
 
 #[cfg(test)]

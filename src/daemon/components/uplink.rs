@@ -68,11 +68,9 @@ fn unreachable_nodes(node: &Node) -> Option<String> {
     let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
     let condition = conditions.find(|condition| condition.type_ == checks::CONDITION)?;
     let results = condition.message.as_deref()?.lines();
-    // A path with a wrong MTU still carries small requests.
     let names: BTreeSet<&str> = results
         .filter_map(CheckResult::parse)
-        .filter(|result| result.message.starts_with("cannot reach"))
-        .filter_map(|result| result.peer())
+        .filter_map(|result| result.unreachable_peer())
         .collect();
     (!names.is_empty()).then(|| Vec::from_iter(names).join(","))
 }

@@ -33,7 +33,7 @@ static CHECKS: &[(&str, Rule)] = &[
         Some(all(Warning, facts.backup_failures.as_ref()?))
     }),
     ("container runtime", container_runtime),
-    ("CNI plugin", cni_plugin),
+    (checks::CNI_PLUGIN, cni_plugin),
     ("cgroups", cgroups),
     ("SELinux", selinux),
     (super::DISK_SPACE, disk_space),
@@ -373,9 +373,8 @@ fn path_fault(probe: &PathProbe, uplink: Option<&(String, u32)>) -> Option<Strin
     Some(match probe.fault.as_ref()? {
         Err(error) => format!("cannot probe {pods}: {error}"),
         Ok(PathFault::NoAnswer { port: None }) => {
-            format!(
-                "cannot reach {pods}; check that the node is running, and run `sampan check` there"
-            )
+            let advice = "check that the node is running, and run `sampan check` there";
+            checks::UNREACHABLE.format([&pods, &advice])
         }
         Ok(PathFault::NoAnswer { port: Some(port) }) => {
             let nat = match *port == VXLAN_PORT {
@@ -384,9 +383,9 @@ fn path_fault(probe: &PathProbe, uplink: Option<&(String, u32)>) -> Option<Strin
                     ". One of two nodes must be reachable from the other; set its --node-external-ip"
                 }
             };
-            format!(
-                "cannot reach {pods}; if the node is running, port {port}/udp is blocked between the two{nat}"
-            )
+            let advice =
+                format!("if the node is running, port {port}/udp is blocked between the two{nat}");
+            checks::UNREACHABLE.format([&pods, &advice])
         }
         Ok(PathFault::Mtu { largest, mtu }) => {
             let (link, current) = uplink.map_or(("INTERFACE", *mtu), |(link, mtu)| (link, *mtu));

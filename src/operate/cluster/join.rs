@@ -600,13 +600,8 @@ fn why_pending(name: &str, request: &CertificateSigningRequest) -> String {
         .iter()
         .flat_map(|status| status.conditions.iter().flatten());
     match conditions.any(|condition| condition.type_ == "Approved") {
-        true => format!(
-            "waiting for the server to sign the approved certificate signing request {name}"
-        ),
-        false => format!(
-            "waiting for approval of the certificate signing request {name}: on the server, run \
-             `kubectl certificate approve {name}`"
-        ),
+        true => sampan_reasons::status::AWAITS_SIGNATURE.format([&name]),
+        false => sampan_reasons::status::AWAITS_APPROVAL.format([&name, &name]),
     }
 }
 

@@ -6,6 +6,11 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use sampan_reasons::checks::{self, CheckResult, Severity};
+use sampan_reasons::status::{
+    AWAITS_APPROVAL, AWAITS_SIGNATURE, NODE_LINE, PROBLEMS_LINE, SERVER_LINE, is_starting,
+};
+
 use crate::programs::capture;
 use crate::service::{FATAL, StartedService};
 use crate::{Error, Outcome, Report};
@@ -17,8 +22,6 @@ const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
 /// A check may fail while components start, so an error counts only after this many failures in a row.
 const CHECK_ATTEMPTS: u32 = 3;
 const LOG_LINES: usize = 15;
-/// How `sampan check` reports that the owner's CNI plugin is not installed.
-const NO_CNI_PLUGIN: &str = "problem: CNI plugin: ";
 
 pub(crate) struct Node<'a> {
     executable: &'a Path,
@@ -54,7 +57,7 @@ impl<'a> Node<'a> {
         report: Report,
     ) -> Result<Outcome, Error> {
         let awaits_cni = |errors: &str| {
-            (has_own_cni || errors.contains(NO_CNI_PLUGIN))
+            (has_own_cni || errors.lines().any(lacks_cni_plugin))
                 && !is_lasting(errors)
                 && self.is_registered()
         };
@@ -99,7 +102,7 @@ impl<'a> Node<'a> {
             }
             let reason = fatal_error(&status).unwrap_or(&status).to_owned();
             // Manual approval of a joining node has no time limit.
-            if reason.contains("approv") {
+            if AWAITS_APPROVAL.is_in(&reason) || AWAITS_SIGNATURE.is_in(&reason) {
                 deadline = Instant::now() + TIMEOUT;
             }
             if Instant::now() >= deadline {
@@ -122,7 +125,7 @@ impl<'a> Node<'a> {
                     return Err(Error::Check(errors));
                 }
                 if awaits_cni(&errors) {
-                    let warnings = errors.lines().filter(|line| line.starts_with("warning: "));
+                    let warnings = errors.lines().filter(|line| Severity::Warning.marks(line));
                     warnings.map(str::to_owned).for_each(&mut *report);
                     return Ok(Outcome::AwaitsCni);
                 }
@@ -154,7 +157,7 @@ impl<'a> Node<'a> {
     /// Until it does, a slow start or a server that is down looks like a broken node.
     fn api_answers(&self) -> bool {
         let (Ok(status) | Err(status)) = self.run(&["status"]);
-        status.lines().any(|line| line.starts_with("server: "))
+        status.lines().any(|line| line.starts_with(SERVER_LINE))
     }
 
     /// Whether the new process reaches the API, and that lists a node.
@@ -165,7 +168,7 @@ impl<'a> Node<'a> {
         }
         let (Ok(status) | Err(status)) = self.run(&["status"]);
         let has_line = |start: &str| status.lines().any(|line| line.starts_with(start));
-        has_line("server: ") && has_line("node ")
+        has_line(SERVER_LINE) && has_line(NODE_LINE)
     }
 
     /// Warnings, or errors and warnings.
@@ -203,7 +206,10 @@ fn fatal_error(output: &str) -> Option<&str> {
 /// The output of `sampan check` without the checks that passed and the closing count.
 fn findings(output: &str) -> String {
     // The problems of the rest of the cluster follow, and say nothing about this install.
-    let output = output.split("\nproblems: ").next().unwrap_or(output);
+    let output = output
+        .split(&format!("\n{PROBLEMS_LINE}"))
+        .next()
+        .unwrap_or(output);
     let skipped = ["ok: ", "unchecked: ", FATAL];
     let is_finding = |line: &&str| !skipped.iter().any(|start| line.starts_with(start));
     let lines: Vec<&str> = output.lines().filter(is_finding).collect();
@@ -216,13 +222,19 @@ fn findings(output: &str) -> String {
 /// A chart in the manifests may still be installing the CNI plugin.
 fn is_lasting(errors: &str) -> bool {
     let mut lines = errors.lines();
-    lines.any(|line| !line.starts_with("warning: ") && !line.starts_with(NO_CNI_PLUGIN))
+    lines.any(|line| !Severity::Warning.marks(line) && !lacks_cni_plugin(line))
+}
+
+/// Whether `sampan check` reports that the owner's CNI plugin is not installed.
+fn lacks_cni_plugin(line: &str) -> bool {
+    CheckResult::parse(line).is_some_and(|result| {
+        result.severity == Severity::Error && result.check == checks::CNI_PLUGIN
+    })
 }
 
 fn diagnosis(reason: &str, errors: &str) -> String {
-    // Every server first lacks its certificates, and then is not ready. A timeout still shows the reason in full.
-    let lacks_certificates = reason.starts_with("cannot read ") && reason.ends_with("(os error 2)");
-    if lacks_certificates || reason.contains("[+]") {
+    // A timeout still shows the reason in full.
+    if is_starting(reason) {
         return "still waiting: the server is starting".to_owned();
     }
     let further = errors.lines().filter(|line| !line.contains(reason));
@@ -256,6 +268,9 @@ mod tests {
         ));
         assert!(!is_hidden(
             "cannot read /d/a.crt: Input/output error (os error 5)"
+        ));
+        assert!(!is_hidden(
+            "cannot read /etc/sampan/token: No such file or directory (os error 2)"
         ));
         assert!(!is_hidden(
             "the server at https://s is not ready: no quorum"

@@ -340,7 +340,8 @@ fn subject(machine: &Machine) -> anyhow::Result<&Subject> {
 
 /// An upgrade of the runtime alone validates no executable, but runs the health gate before it changes anything.
 fn stage(lines: &[String]) -> Stage {
-    let is_past_download = |line: &String| line.contains(VALIDATED) || line.contains("health gate");
+    let is_past_download =
+        |line: &String| line.contains(VALIDATED) || line.contains(local::GATE_PASSED);
     if lines.iter().any(is_past_download) {
         Stage::Installing
     } else {

@@ -29,6 +29,8 @@ use super::{download, quorum, runtime, unserved};
 
 /// Begins the line that tells a cluster upgrade that a machine's download is over. Released versions print it too.
 pub(super) const VALIDATED: &str = "the new executable is";
+/// Begins the line with the checks that a health gate has passed. Released versions print it too.
+pub(super) const GATE_PASSED: &str = "health gate passed";
 const STAGING: &str = "release.new";
 const RETRY_QUIETLY: Duration = Duration::from_secs(5);
 /// For the gate that the installed executable must pass, before the upgrade and after a rollback.
@@ -356,7 +358,7 @@ pub(super) async fn pass(gate: &Gate<'_>, timeout: Duration) -> anyhow::Result<(
     };
     // A broken server must not hold up its rollback.
     drop(tokio::time::timeout(Duration::from_secs(10), gate.clean_up()).await);
-    say(format!("health gate passed: {}", result?.join(", ")));
+    say(format!("{GATE_PASSED}: {}", result?.join(", ")));
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use sampan_api::Status;
 use sampan_api::kinds::skew;
+use sampan_reasons::api_server::AWAITS_UPGRADE;
 use serde_json::Value;
 
 use super::{forbidden, writes};
@@ -47,11 +48,7 @@ impl Admission for VersionSkew {
             if older.is_empty() {
                 return Ok(());
             }
-            let why = format!(
-                "{addition} cannot be used until every server runs Kubernetes 1.{}: upgrade {}",
-                skew::MINOR,
-                older.join(", ")
-            );
+            let why = AWAITS_UPGRADE.format([&addition, &skew::MINOR, &older.join(", ")]);
             Err(forbidden(request, &why))
         }))
     }

@@ -148,7 +148,7 @@ async fn push(network: &PeerNetwork, to: &MemberStatus, record: Option<Rotation>
             ));
         }
         Err(CallError::Failed(why)) => {
-            report.is_outdated = why.starts_with("unknown request");
+            report.is_outdated = why == crate::ha::peer::UNKNOWN_REQUEST;
             report.problem = Some(why);
         }
     }

@@ -48,7 +48,7 @@ pub(crate) fn without_panic(reason: String) -> String {
     }
 }
 
-/// All parts, for the `/metrics` of an API server or a kubelet.
+/// All parts and their controllers, for the `/metrics` of an API server or a kubelet.
 pub(crate) fn render_metrics(parts: &ComponentSupervisor, text: &mut String) {
     let reports = parts.reports();
     let mut family = Family::new(text, UP, "gauge", UP_HELP);
@@ -62,6 +62,7 @@ pub(crate) fn render_metrics(parts: &ComponentSupervisor, text: &mut String) {
     for report in &reports {
         family.sample(&[(components::LABEL, report.name)], report.restarts);
     }
+    sampan_client::runtime::metrics::Metrics::of_process().render(text);
 }
 
 /// Records every failure and recovery as an event on the Node, or on `kube-system` if there is no node.

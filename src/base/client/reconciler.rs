@@ -1,17 +1,20 @@
-//! The form of the [`runtime`] for a controller that reconciles all of its objects at once.
+//! The form of the [`runtime`](crate::runtime) for a controller that reconciles all of its objects at once.
 
 mod own_writes;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
 use std::time::Duration;
 
 use sampan_util::{Backoff, Clock, Shutdown};
 use tokio::time::{Instant, timeout};
 
 use crate::runtime::execute::Executor;
+use crate::runtime::metrics::Metrics;
 use crate::runtime::views::MAX_WAIT;
-use crate::runtime::{self, Outcome, Plan};
+use crate::runtime::worker::{self, Attempt, Handler};
+use crate::runtime::{Outcome, Plan};
 use crate::{Client, Error, Informers, ListParams, Lister, Queue, Recorder, Resource};
 use own_writes::OwnWrites;
 
@@ -30,7 +33,7 @@ pub trait Reconcile: Send {
     /// Whether a reconcile costs so much that a burst of changes should share one.
     const IS_BATCHED: bool = false;
 
-    /// An error is retried with back-off.
+    /// An error or a panic is retried with back-off, on the same `self`.
     fn reconcile(&mut self, api: &Reconciler) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
@@ -42,7 +45,7 @@ pub struct Reconciler {
     pub clock: Clock,
     informers: Informers,
     writes: OwnWrites,
-    queue: Queue<()>,
+    queue: Queue<AllObjects>,
     stop: Shutdown,
 }
 
@@ -123,21 +126,21 @@ impl Reconciler {
     /// Calling the result reconciles again.
     pub fn waker(&self) -> impl Fn() + Send + Sync + 'static + use<> {
         let queue = self.queue.clone();
-        move || queue.add(())
+        move || queue.add(AllObjects)
     }
 
     /// Reconciles again after `delay` at the latest. Every reconcile that still needs this must call it again.
     pub fn again_after(&self, delay: Duration) {
-        self.queue.add_after((), delay);
+        self.queue.add_after(AllObjects, delay);
     }
 
     /// The caller holds the queue's key before and after.
     async fn wait_for_end_of_burst(&self) {
         let began = Instant::now();
         while began.elapsed() < MAX_BURST_DELAY {
-            self.queue.done(&());
+            self.queue.done(&AllObjects);
             if timeout(BURST_GAP, self.queue.next()).await.is_err() {
-                self.queue.add(());
+                self.queue.add(AllObjects);
                 self.queue.next().await;
                 return;
             }
@@ -146,29 +149,55 @@ impl Reconciler {
 
     /// Returns at shutdown.
     pub async fn run<C: Reconcile>(&self, name: &'static str, controller: &mut C) {
-        let work = async {
-            self.queue.add(());
-            let mut last_end = Instant::now();
-            let mut in_a_row = 0_u32;
-            while self.queue.next().await.is_some() {
-                in_a_row = if last_end.elapsed() < BURST_GAP {
-                    in_a_row.saturating_add(1)
-                } else {
-                    1
-                };
-                if C::IS_BATCHED && in_a_row > PROMPT_RECONCILES {
-                    self.wait_for_end_of_burst().await;
-                }
-                let result = controller.reconcile(self).await.map(|()| None);
-                runtime::requeue(name, &self.queue, &(), &result, runtime::QUIET_FAILURES);
-                self.queue.done(&());
-                last_end = Instant::now();
-            }
+        self.queue.add(AllObjects);
+        let mut handler = Running {
+            api: self,
+            controller,
+            last_end: Instant::now(),
+            in_a_row: 0,
         };
         tokio::select! {
             biased;
             () = self.stop.wait() => {}
-            () = work => {}
+            () = worker::run(name, &self.queue, Metrics::of_process(), &mut handler) => {}
         }
+    }
+}
+
+/// The only key in a reconciler's queue.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct AllObjects;
+
+impl fmt::Display for AllObjects {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("all")
+    }
+}
+
+/// A controller in the runtime's loop.
+struct Running<'a, C> {
+    api: &'a Reconciler,
+    controller: &'a mut C,
+    last_end: Instant,
+    /// How many reconciles have followed each other within [`BURST_GAP`].
+    in_a_row: u32,
+}
+
+impl<C: Reconcile> Handler<AllObjects> for Running<'_, C> {
+    fn attempt(&mut self, _: AllObjects) -> Attempt<'_> {
+        Box::pin(async move {
+            self.in_a_row = if self.last_end.elapsed() < BURST_GAP {
+                self.in_a_row.saturating_add(1)
+            } else {
+                1
+            };
+            if C::IS_BATCHED && self.in_a_row > PROMPT_RECONCILES {
+                self.api.wait_for_end_of_burst().await;
+            }
+
+            let result = self.controller.reconcile(self.api).await;
+            self.last_end = Instant::now();
+            result.map(|()| None)
+        })
     }
 }

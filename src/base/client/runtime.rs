@@ -4,30 +4,30 @@
 //! pure function. The runtime provides queueing, concurrency, back-off, ordered execution, waiting for the cache to
 //! reflect writes, events, spans and metrics.
 //!
-//! A [`Reconciler`](crate::Reconciler) is the form with one key, whose informers start on demand.
+//! A [`Reconciler`](crate::Reconciler) is the form with one key, whose informers start on demand. It runs in the same loop.
 
 pub mod execute;
 pub mod metrics;
 pub mod plan;
 pub(crate) mod views;
 pub mod watches;
+pub(crate) mod worker;
 
 use std::fmt::Display;
 use std::hash::Hash;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use sampan_api::Reason;
+use sampan_reasons::api_server::AWAITS_UPGRADE;
 use sampan_util::{Clock, Shutdown, task};
-use tracing::Instrument;
 
 use crate::{Client, Error, Informers, ObjectKey, Queue, Recorder};
 use execute::Executor;
+use worker::{Attempt, Handler};
 
 pub use execute::{Failure, Lookup, Outcome};
 pub use plan::{Action, DeferredChange, EventNote, LiveOwner, ObjectQuery, Plan, Step, WriteMode};
@@ -165,8 +165,27 @@ pub async fn work<T, H, F>(
     run_workers(name, workers, Arc::new(runtime), queue, handle).await;
 }
 
-/// One reconcile. Boxed, or each of the many idle workers would hold the space for it.
-type Attempt = BoxFuture<'static, Result<Option<Duration>, Error>>;
+type Handle<T> = Arc<dyn Fn(T) -> Attempt<'static> + Send + Sync>;
+
+/// One of the workers of [`work`].
+struct Concurrent<T> {
+    handle: Handle<T>,
+    shutdown: Shutdown,
+}
+
+impl<T> Handler<T> for Concurrent<T> {
+    fn attempt(&mut self, key: T) -> Attempt<'_> {
+        (self.handle)(key)
+    }
+
+    fn quiet_failures(&self, error: &Error) -> u32 {
+        if error.is_conflict() || awaits_upgrade(error) || self.shutdown.is_triggered() {
+            u32::MAX
+        } else {
+            0
+        }
+    }
+}
 
 /// The part of [`work`] that is compiled once for each type of key, and not for each controller.
 fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
@@ -174,24 +193,22 @@ fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
     workers: usize,
     runtime: Arc<Runtime>,
     queue: Queue<T>,
-    handle: Arc<dyn Fn(T) -> Attempt + Send + Sync>,
+    handle: Handle<T>,
 ) -> BoxFuture<'static, ()> {
-    let figures = queue.clone();
-    runtime.metrics.follow(name, move || figures.metrics());
     let workers = (0..workers).map(|_| {
-        let (queue, handle, runtime) = (queue.clone(), Arc::clone(&handle), Arc::clone(&runtime));
+        let queue = queue.clone();
+        let runtime = Arc::clone(&runtime);
+        let mut handler = Concurrent {
+            handle: Arc::clone(&handle),
+            shutdown: runtime.shutdown.clone(),
+        };
         task::spawn(name, async move {
-            while let Some(key) = queue.next().await {
-                let span = tracing::info_span!("reconcile", controller = name, key = %key);
-                let attempt = handle(key.clone());
-                // Cancel on shutdown: the next run of the controllers would otherwise execute the rest of the plan a
-                // second time.
-                tokio::select! {
-                    biased;
-                    () = runtime.shutdown.wait() => return,
-                    () = work_on(name, &key, attempt, &queue, &runtime).instrument(span) => {}
-                }
-                queue.done(&key);
+            // Cancel on shutdown: the next run of the controllers would otherwise execute the rest of the plan a
+            // second time.
+            tokio::select! {
+                biased;
+                () = runtime.shutdown.wait() => {}
+                () = worker::run(name, &queue, &runtime.metrics, &mut handler) => {}
             }
         })
     });
@@ -205,83 +222,49 @@ fn run_workers<T: Clone + Eq + Hash + Display + Send + Sync + 'static>(
 
 /// Whether the API server refuses a new kind because another server is still older, as is normal during an upgrade.
 fn awaits_upgrade(error: &Error) -> bool {
-    error.status().is_some_and(|status| {
-        status.is(Reason::Forbidden) && status.message.contains("until every server runs")
-    })
+    error
+        .status()
+        .is_some_and(|status| status.is(Reason::Forbidden) && AWAITS_UPGRADE.is_in(&status.message))
 }
-
-async fn work_on<T: Clone + Eq + Hash>(
-    name: &'static str,
-    key: &T,
-    attempt: Attempt,
-    queue: &Queue<T>,
-    runtime: &Runtime,
-) {
-    let started = Instant::now();
-    runtime.metrics.begun(name, started);
-    let result = match AssertUnwindSafe(attempt).catch_unwind().await {
-        Ok(result) => {
-            let quiet_failures = match &result {
-                Err(error)
-                    if error.is_conflict()
-                        || awaits_upgrade(error)
-                        || runtime.shutdown.is_triggered() =>
-                {
-                    u32::MAX
-                }
-                _ => 0,
-            };
-            requeue(name, queue, key, &result, quiet_failures);
-            if result.is_ok() { "success" } else { "error" }
-        }
-        Err(_) => {
-            let again = queue.add_rate_limited(key.clone());
-            tracing::error!(?again, "reconcile panicked, retrying");
-            "panic"
-        }
-    };
-    runtime.metrics.reconciled(name, result, started);
-}
-
-/// Conflicts and a server that is still starting pass within this many tries.
-pub(crate) const QUIET_FAILURES: u32 = 4;
 
 /// Like [`work`], one key at a time in the caller's task, until the queue is closed.
-pub async fn work_in_turn<F: Future<Output = Result<(), Error>>>(
-    name: &str,
+pub async fn work_in_turn<F: Future<Output = Result<(), Error>> + Send>(
+    name: &'static str,
     queue: &Queue<ObjectKey>,
-    handle: impl Fn(&ObjectKey) -> F,
+    handle: impl Fn(&ObjectKey) -> F + Sync,
 ) {
-    while let Some(key) = queue.next().await {
-        let result = handle(&key).await.map(|()| None);
-        tracing::info_span!("reconcile", %key)
-            .in_scope(|| requeue(name, queue, &key, &result, QUIET_FAILURES));
-        queue.done(&key);
+    struct InTurn<'a, H>(&'a H);
+
+    impl<H, F> Handler<ObjectKey> for InTurn<'_, H>
+    where
+        H: Fn(&ObjectKey) -> F + Sync,
+        F: Future<Output = Result<(), Error>> + Send,
+    {
+        fn attempt(&mut self, key: ObjectKey) -> Attempt<'_> {
+            let handle = self.0;
+            Box::pin(async move { handle(&key).await.map(|()| None) })
+        }
     }
+
+    let metrics = metrics::Metrics::of_process();
+    worker::run(name, queue, metrics, &mut InTurn(&handle)).await;
 }
 
-/// Schedules a key's next reconcile from the result of its last one.
-pub(crate) fn requeue<T: Clone + Eq + Hash>(
-    controller: &str,
-    queue: &Queue<T>,
-    key: &T,
-    result: &Result<Option<Duration>, Error>,
-    quiet_failures: u32,
-) {
-    match result {
-        Ok(requeue_after) => {
-            queue.forget(key);
-            if let Some(after) = requeue_after {
-                queue.add_after(key.clone(), *after);
-            }
-        }
-        Err(error) => {
-            let again = queue.add_rate_limited(key.clone());
-            if queue.failures(key) > quiet_failures {
-                tracing::warn!(controller, %error, ?again, "reconcile failed, retrying");
-            } else {
-                tracing::debug!(controller, %error, ?again, "retrying");
-            }
-        }
+#[cfg(test)]
+mod tests {
+    use sampan_api::Status;
+
+    use super::*;
+
+    #[test]
+    fn only_the_refusal_of_an_older_server_is_retried_quietly() {
+        let is_quiet =
+            |message: &str| awaits_upgrade(&Status::new(Reason::Forbidden, message).into());
+        assert!(is_quiet(
+            "widgets is forbidden: Widget cannot be used until every server runs Kubernetes 1.37: upgrade pi"
+        ));
+        assert!(!is_quiet(
+            "admission webhook \"w\" denied the request: frozen until every server runs the new kernel"
+        ));
     }
 }

@@ -35,8 +35,9 @@ pub(super) const COMPONENT: Component = Component {
 
 async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>> {
     let reader = context.client().await?;
-    let settings = settings(&context.host);
-    let metrics = settings.metrics.clone();
+    let metrics = sampan_client::runtime::metrics::Metrics::of_process();
+    let mut settings = settings(&context.host);
+    settings.metrics = metrics.clone();
     let instance = Instance::new(move |stop| {
         let (reader, mut settings) = (reader.clone(), settings.clone());
         let (detector, lost) = (
@@ -72,7 +73,9 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
             }
         }
     });
-    Ok(Some(instance.with_metrics(move |out| metrics.render(out))))
+    Ok(Some(
+        instance.with_port_metrics(move |out| metrics.render(out)),
+    ))
 }
 
 /// The controllers start again in each phase of a CA rotation, and so revisit all objects that hold a CA.

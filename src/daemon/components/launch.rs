@@ -84,6 +84,8 @@ pub(super) type Run = Box<dyn FnMut(Shutdown) -> BoxFuture<'static, anyhow::Resu
 pub(super) struct Instance {
     run: Run,
     metrics: Option<Extra>,
+    /// Whether `metrics` are added to those of the API server.
+    adds_to_api: bool,
 }
 
 impl Instance {
@@ -95,11 +97,23 @@ impl Instance {
         Self {
             run: Box::new(move |stop| run(stop).boxed()),
             metrics: None,
+            adds_to_api: false,
         }
     }
 
     /// Metrics for the component's own port and for the API server's `/metrics`.
     pub(super) fn with_metrics(self, render: impl Fn(&mut String) + Send + Sync + 'static) -> Self {
+        Self {
+            adds_to_api: true,
+            ..self.with_port_metrics(render)
+        }
+    }
+
+    /// Metrics for the component's own port only, because the API server has them already.
+    pub(super) fn with_port_metrics(
+        self,
+        render: impl Fn(&mut String) + Send + Sync + 'static,
+    ) -> Self {
         Self {
             metrics: Some(Arc::new(render)),
             ..self
@@ -189,10 +203,15 @@ async fn launch<H: Host>(
         watchdog,
         shutdown: shutdown.clone(),
     };
-    let Some(Instance { run, metrics }) = start(context).await? else {
+    let Some(Instance {
+        run,
+        metrics,
+        adds_to_api,
+    }) = start(context).await?
+    else {
         return Ok(());
     };
-    if let (Some(plane), Some(metrics)) = (host.plane(), &metrics) {
+    if adds_to_api && let (Some(plane), Some(metrics)) = (host.plane(), &metrics) {
         plane.add_metrics(Arc::clone(metrics));
     }
     let run = match (&component.role, host.plane()) {

@@ -275,6 +275,8 @@ fn controllers_down(scene: &mut Scene) -> String {
     let metrics = scene.kubectl("get --raw /metrics");
     let queues = metrics.matches("workqueue_adds_total{name=").count();
     assert!(queues > 20, "every controller's queue shows in /metrics");
+    assert!(metrics.contains("reconcile_total{controller=\"manifests\",result=\"success\"}"));
+    assert_eq!(metrics.matches("# TYPE workqueue_depth ").count(), 1);
     format!(
         "1 deleted Pod not replaced, 1 scaling not done, 1 Pod made by hand ran; 4 Ready {:.1} s after they were back, \
          {queues} queues in /metrics",

@@ -100,3 +100,32 @@ async fn a_burst_shares_a_reconcile_and_a_single_change_does_not_wait() {
     tokio::join!(api.run("test", &mut times), changes);
     assert_eq!(times.1, [0, 1000, 1005, 1225, 2000]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_is_retried_like_an_error_and_both_are_counted() {
+    struct Flaky(u32);
+    impl Reconcile for Flaky {
+        async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+            self.0 += 1;
+            match self.0 {
+                1 => panic!("the first reconcile"),
+                2 => return Err(Error::Malformed("the second".to_owned())),
+                _ => api.stop.trigger(),
+            }
+            Ok(())
+        }
+    }
+
+    let api = Reconciler::new(FakeServer::new().client(), Shutdown::new());
+    api.run("flaky", &mut Flaky(0)).await;
+
+    let mut text = String::new();
+    Metrics::of_process().render(&mut text);
+    for result in ["panic", "error", "success"] {
+        let line = format!(
+            "controller_runtime_reconcile_total{{controller=\"flaky\",result=\"{result}\"}} 1\n"
+        );
+        assert!(text.contains(&line), "no {line} in\n{text}");
+    }
+    assert!(text.contains("workqueue_retries_total{name=\"flaky\"} 2\n"));
+}

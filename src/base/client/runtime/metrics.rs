@@ -1,7 +1,7 @@
 //! Work queue and reconcile metrics of every controller, under upstream's names, in the Prometheus text format.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -101,30 +101,55 @@ impl Counters {
     }
 }
 
+/// A reconcile in progress. One that is cancelled, as when its server stops leading, is dropped without a result.
+pub(crate) struct Measured<'a> {
+    metrics: &'a Metrics,
+    name: &'static str,
+    begun: Instant,
+}
+
+impl Measured<'_> {
+    pub(crate) fn end(self, result: &'static str) {
+        let mut all = self.metrics.all();
+        let counters = all.entry(self.name).or_default();
+        *counters.results.entry(result).or_default() += 1;
+        counters.worked += self.begun.elapsed();
+    }
+}
+
+impl Drop for Measured<'_> {
+    fn drop(&mut self) {
+        let mut all = self.metrics.all();
+        let running = &mut all.entry(self.name).or_default().running;
+        if let Some(index) = running.iter().position(|at| *at == self.begun) {
+            running.swap_remove(index);
+        }
+    }
+}
+
 impl Metrics {
+    /// Those that the process serves. The controllers of all components share them, since a page may list a family only once.
+    pub fn of_process() -> &'static Self {
+        static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::default);
+        &METRICS
+    }
+
     /// Registers the source of a queue's metrics; a restarted controller has a new queue.
     pub(crate) fn follow(
         &self,
         name: &'static str,
         queue: impl Fn() -> QueueMetrics + Send + 'static,
     ) {
-        let mut all = self.all();
-        let counters = all.entry(name).or_default();
-        counters.queue = Some(Box::new(queue));
-        counters.running.clear();
+        self.all().entry(name).or_default().queue = Some(Box::new(queue));
     }
 
-    pub(crate) fn begun(&self, name: &'static str, at: Instant) {
-        self.all().entry(name).or_default().running.push(at);
-    }
-
-    pub(crate) fn reconciled(&self, name: &'static str, result: &'static str, begun: Instant) {
-        let mut all = self.all();
-        let counters = all.entry(name).or_default();
-        *counters.results.entry(result).or_default() += 1;
-        counters.worked += begun.elapsed();
-        if let Some(index) = counters.running.iter().position(|at| *at == begun) {
-            counters.running.swap_remove(index);
+    pub(crate) fn begin(&self, name: &'static str) -> Measured<'_> {
+        let begun = Instant::now();
+        self.all().entry(name).or_default().running.push(begun);
+        Measured {
+            metrics: self,
+            name,
+            begun,
         }
     }
 
@@ -170,9 +195,9 @@ mod tests {
             depth: 1,
             ..QueueMetrics::default()
         });
-        let begun = Instant::now();
-        metrics.begun("deployment-controller", begun);
-        metrics.reconciled("deployment-controller", "success", begun);
+        metrics.begin("deployment-controller").end("success");
+        // As when a reconcile is cancelled.
+        drop(metrics.begin("deployment-controller"));
         let mut text = String::new();
         metrics.render(&mut text);
         for line in [

@@ -4,6 +4,7 @@
 
 use std::fs::TryLockError;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, bail, ensure};
@@ -12,7 +13,10 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, ListParams};
 use sampan_cluster::ca_rotation::{PATH, ServerReport, pending_nodes, pending_servers};
 use sampan_config::Settings;
-use sampan_maintenance::rules::{Observed, Work, may_start};
+use sampan_installer::Upgrade;
+use sampan_maintenance::fact::Fact;
+use sampan_maintenance::rules::{Obstacle, Work, may_start};
+use sampan_maintenance::running;
 use sampan_pki::files::{self, PRIVATE};
 use sampan_pki::rotation::{CustomKeys, Phase, REQUEST_FILE, Rotation};
 
@@ -96,7 +100,7 @@ pub(super) fn run(settings: &Settings, matches: &ArgMatches) -> anyhow::Result<(
         None => CustomKeys::default(),
     };
     connection::block_on(async {
-        let mut record = driver.begin_or_resume(&custom).await?;
+        let mut record = driver.begin_when_idle(&custom).await?;
         loop {
             print::say(match record.stage.phase {
                 Phase::Trust => "1/3 trusting the new CAs beside the old ones",
@@ -129,7 +133,7 @@ impl Driver<'_> {
     /// From the files as they are now, since the rotation replaces them.
     fn client(&self) -> anyhow::Result<Client> {
         let transport = connection::admin(self.settings, NAME)?;
-        Ok(Client::new(std::sync::Arc::new(transport)))
+        Ok(Client::new(Arc::new(transport)))
     }
 
     async fn synchronize(&self) -> anyhow::Result<Vec<ServerReport>> {
@@ -144,12 +148,38 @@ impl Driver<'_> {
         }
     }
 
+    /// Waits for a running upgrade or reboot, which holds up only a new rotation.
+    async fn begin_when_idle(&self, custom: &CustomKeys) -> anyhow::Result<Rotation> {
+        let started = Instant::now();
+        let mut shown = None;
+        loop {
+            let error = match self.begin_or_resume(custom).await {
+                Ok(rotation) => return Ok(rotation),
+                Err(error) => error,
+            };
+            // That work may restart a server, so a request may fail once this waits for it.
+            let may_pass = match error.downcast_ref::<Obstacle>() {
+                Some(Obstacle::Unknown { .. }) => shown.is_some(),
+                Some(obstacle) => obstacle.is_running_work(),
+                None => shown.is_some() && error.is::<sampan_client::Error>(),
+            };
+            if !may_pass || started.elapsed() >= self.timeout {
+                return Err(error);
+            }
+
+            let line = format!("{error:#}");
+            if shown.as_ref() != Some(&line) {
+                print::say(format_args!("waiting to begin: {line}"));
+                shown = Some(line);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     async fn begin_or_resume(&self, custom: &CustomKeys) -> anyhow::Result<Rotation> {
         let servers = self.synchronize().await?;
-        let nodes = self
-            .client()?
-            .list::<Node>(None, &ListParams::default())
-            .await?;
+        let client = self.client()?;
+        let nodes = client.list::<Node>(None, &ListParams::default()).await?;
         for name in &self.without {
             ensure!(
                 nodes
@@ -182,18 +212,23 @@ impl Driver<'_> {
             return Ok(own);
         }
         let outdated = servers.iter().filter(|server| server.is_outdated);
-        let seen = Observed {
-            rotating_server: furthest
-                .filter(|(stage, _)| stage.phase != Phase::Done)
-                .map(|(_, name)| name.as_str()),
-            outdated_servers: &Vec::from_iter(outdated.map(|server| server.name.as_str())),
-            ..Observed::default()
+        let outdated = Vec::from_iter(outdated.map(|server| server.name.as_str()));
+        let rotating = furthest.filter(|(stage, _)| stage.phase != Phase::Done);
+        let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));
+        let lease = running::upgrade_lease(&client).await;
+        let work = Work::CaRotation {
+            rotating_server: Fact::Known(rotating.map(|(_, name)| name.clone())),
+            outdated_servers: Fact::Known(&outdated),
+            is_upgrading_here: Fact::required(Upgrade::is_running(&self.settings.data_dir)),
+            upgrading_server: Fact::required(
+                lease.map(|lease| running::upgrading_server(lease.as_ref())),
+            ),
+            nodes: Fact::Known(&nodes),
+            // Only its peers can ask a witness. Each phase waits for one that restarts.
+            upgrading_witness: Fact::Inaccessible,
+            rebooting: Fact::required(running::rebooting_node(&client).await),
         };
-        may_start(
-            Work::CaRotation,
-            &sampan_backup::Sources::of(self.settings).server,
-            &seen,
-        )?;
+        may_start(work, &sampan_backup::Sources::of(self.settings).server)?;
         let last = stages().map(|(stage, _)| stage.generation).max();
         let generation = last.unwrap_or(0).saturating_add(1);
         let now = sampan_util::clock::plausible_now();

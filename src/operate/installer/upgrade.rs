@@ -72,6 +72,15 @@ impl Upgrade {
         Ok(upgrade)
     }
 
+    /// Whether `sampan upgrade` is at work on the service that owns this data directory.
+    pub fn is_running(data_dir: &Path) -> Result<bool, Error> {
+        if !Manifest::read()?.is_some_and(|manifest| files::is_same(&manifest.data_dir, data_dir)) {
+            return Ok(false);
+        }
+        sampan_lock::is_directory_locked(Path::new(LOCKED_DIRECTORY))
+            .map_err(Error::io("read", LOCKED_DIRECTORY))
+    }
+
     /// The executable of the service that owns this data directory, unless there is none or it belongs to a package.
     pub fn executable_of(data_dir: &Path) -> Option<PathBuf> {
         let manifest = Manifest::read().ok()??;

@@ -1,6 +1,8 @@
 //! Decides whether maintenance may start on a node. Pure.
 //!
 //! Only a start asks. A rollback, a machine that is rebooting and a rotation that has begun go on whatever else happens.
+//!
+//! Each kind of [`Work`] lists the facts that it depends on, and a caller must say of each what it knows: see [`Fact`].
 
 #[cfg(test)]
 mod tests;
@@ -14,38 +16,56 @@ use sampan_cluster::ha::members::MemberView;
 use sampan_types::keys::UPGRADE_TRIAL_SECONDS;
 use sampan_types::upgrade::rollback_window;
 
+use crate::fact::Fact;
+
 /// The Lease in `kube-system` that a server holds while it is upgraded.
 pub const UPGRADE_LEASE: &str = "sampan-upgrade";
 /// A server that is further behind than this many log entries is still catching up.
 const MAX_LAG: u64 = 100;
 
-#[derive(Debug, Clone, Copy)]
-pub enum Work {
-    Upgrade,
-    Reboot,
-    CaRotation,
-}
+/// The machine that is doing something, if any is.
+pub type Machine = Fact<Option<String>>;
 
-/// What the caller has observed. A machine may read only some of it.
-#[derive(Default)]
-pub struct Observed<'a> {
-    pub members: &'a [MemberView],
-    pub nodes: &'a [Arc<Node>],
-    /// The nodes that back up or restore a volume.
-    pub busy_nodes: &'a [String],
-    /// The node whose turn it is in a run of reboots.
-    pub rebooting: Option<&'a str>,
-    /// The holder of the [`UPGRADE_LEASE`], unless that has expired.
-    pub upgrading_server: Option<&'a str>,
-    pub upgrading_witness: Option<&'a str>,
-    /// A server that is in a rotation which the caller is not in.
-    pub rotating_server: Option<&'a str>,
-    /// The servers whose release cannot rotate CAs.
-    pub outdated_servers: &'a [&'a str],
+/// What is to start, with all that the caller knows about its obstacles.
+pub enum Work<'a> {
+    Upgrade {
+        /// The holder of the [`UPGRADE_LEASE`], unless that has expired.
+        upgrading_server: Machine,
+        members: Fact<&'a [MemberView]>,
+        /// The node whose turn it is in a run of reboots.
+        rebooting: Machine,
+    },
+    Reboot {
+        rebooting: Machine,
+        nodes: Fact<&'a [Arc<Node>]>,
+        /// The nodes that back up or restore a volume.
+        busy_nodes: Fact<&'a [String]>,
+        upgrading_witness: Machine,
+        members: Fact<&'a [MemberView]>,
+    },
+    CaRotation {
+        /// A server that is in a rotation which the caller is not in.
+        rotating_server: Machine,
+        /// The servers whose release cannot rotate CAs.
+        outdated_servers: Fact<&'a [&'a str]>,
+        /// Whether `sampan upgrade` runs on this machine. A sole server takes no Lease, and may have no Node.
+        is_upgrading_here: Fact<bool>,
+        upgrading_server: Machine,
+        nodes: Fact<&'a [Arc<Node>]>,
+        upgrading_witness: Machine,
+        rebooting: Machine,
+    },
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
+    #[error("nothing was done: cannot tell {question}: {error}")]
+    Unknown {
+        question: &'static str,
+        error: String,
+    },
+    #[error("this machine is being upgraded")]
+    LocalUpgrade,
     #[error("a backup or a restore is running")]
     Backup,
     #[error(
@@ -82,49 +102,136 @@ pub enum Obstacle {
     OutdatedServers(String),
 }
 
+impl Obstacle {
+    /// Whether it is an upgrade or a reboot, which ends by itself.
+    pub fn is_running_work(&self) -> bool {
+        matches!(
+            self,
+            Self::Reboot(_)
+                | Self::LocalUpgrade
+                | Self::NodeUpgrade(_)
+                | Self::ServerUpgrade(_)
+                | Self::WitnessUpgrade(_)
+        )
+    }
+}
+
+const SERVER_UPGRADE: &str = "whether a server is being upgraded";
+const NODE_UPGRADE: &str = "whether a node is being upgraded";
+const WITNESS_UPGRADE: &str = "whether a witness is being upgraded";
+const REBOOT: &str = "whether a machine is being rebooted";
+const QUORUM: &str = "whether the other servers have a quorum";
+
 /// Whether this work may start on the machine of this name.
-pub fn may_start(work: Work, name: &str, seen: &Observed<'_>) -> Result<(), Obstacle> {
-    let reboot = seen.rebooting.map(|node| Obstacle::Reboot(node.to_owned()));
-    let obstacle = match work {
-        Work::Upgrade => {
+pub fn may_start(work: Work<'_>, name: &str) -> Result<(), Obstacle> {
+    match work {
+        Work::Upgrade {
+            upgrading_server,
+            members,
+            rebooting,
+        } => {
             // Its own Lease is that of an interrupted upgrade.
-            let other = seen.upgrading_server.filter(|holder| *holder != name);
-            other
-                .map(|holder| Obstacle::ServerUpgrade(holder.to_owned()))
-                .or_else(|| restart_quorum(seen.members, name))
-                .or(reboot)
+            check(upgrading_server, SERVER_UPGRADE, |holder| {
+                holder
+                    .filter(|holder| holder != name)
+                    .map(Obstacle::ServerUpgrade)
+            })?;
+            check(members, QUORUM, |members| restart_quorum(members, name))?;
+            check(rebooting, REBOOT, |node| node.map(Obstacle::Reboot))
         }
-        Work::Reboot => reboot
-            .or_else(|| backup(seen, name))
-            .or_else(|| upgrade(seen))
-            .or_else(|| reboot_quorum(seen.members, name)),
-        Work::CaRotation => match (seen.rotating_server, seen.outdated_servers) {
-            (Some(server), _) => Some(Obstacle::Rotation(server.to_owned())),
-            (None, []) => None,
-            (None, outdated) => Some(Obstacle::OutdatedServers(outdated.join(", "))),
-        },
-    };
-    obstacle.map_or(Ok(()), Err)
+        Work::Reboot {
+            rebooting,
+            nodes,
+            busy_nodes,
+            upgrading_witness,
+            members,
+        } => {
+            check(rebooting, REBOOT, |node| node.map(Obstacle::Reboot))?;
+            check(
+                busy_nodes,
+                "whether a backup is running",
+                |busy| match nodes {
+                    Fact::Known(nodes) => backup(nodes, busy, name),
+                    _ => busy
+                        .iter()
+                        .any(|node| node == name)
+                        .then_some(Obstacle::Backup),
+                },
+            )?;
+            check(nodes, NODE_UPGRADE, node_upgrade)?;
+            check(upgrading_witness, WITNESS_UPGRADE, |witness| {
+                witness.map(Obstacle::WitnessUpgrade)
+            })?;
+            check(members, QUORUM, |members| reboot_quorum(members, name))
+        }
+        Work::CaRotation {
+            rotating_server,
+            outdated_servers,
+            is_upgrading_here,
+            upgrading_server,
+            nodes,
+            upgrading_witness,
+            rebooting,
+        } => {
+            check(
+                rotating_server,
+                "whether a rotation is under way",
+                |server| server.map(Obstacle::Rotation),
+            )?;
+            check(
+                outdated_servers,
+                "which release the servers run",
+                |servers| {
+                    (!servers.is_empty()).then(|| Obstacle::OutdatedServers(servers.join(", ")))
+                },
+            )?;
+            // A health gate keeps the credentials that it began with, and would fail.
+            check(
+                is_upgrading_here,
+                "whether this machine is being upgraded",
+                |is_upgrading| is_upgrading.then_some(Obstacle::LocalUpgrade),
+            )?;
+            check(upgrading_server, SERVER_UPGRADE, |holder| {
+                holder.map(Obstacle::ServerUpgrade)
+            })?;
+            check(nodes, NODE_UPGRADE, node_upgrade)?;
+            check(upgrading_witness, WITNESS_UPGRADE, |witness| {
+                witness.map(Obstacle::WitnessUpgrade)
+            })?;
+            check(rebooting, REBOOT, |node| node.map(Obstacle::Reboot))
+        }
+    }
+}
+
+/// Applies a rule to a fact. A failed read is an obstacle itself.
+fn check<T>(
+    fact: Fact<T>,
+    question: &'static str,
+    rule: impl FnOnce(T) -> Option<Obstacle>,
+) -> Result<(), Obstacle> {
+    match fact {
+        Fact::Known(value) => rule(value).map_or(Ok(()), Err),
+        Fact::Failed(error) => Err(Obstacle::Unknown { question, error }),
+        Fact::Inaccessible | Fact::CheckedElsewhere => Ok(()),
+    }
 }
 
 /// A server also waits for the other nodes at home, since a command on it may be driving their tasks.
-fn backup(seen: &Observed<'_>, name: &str) -> Option<Obstacle> {
-    let find = |name: &str| seen.nodes.iter().find(|node| nodes::name(node) == name);
+fn backup(all: &[Arc<Node>], busy_nodes: &[String], name: &str) -> Option<Obstacle> {
+    let find = |name: &str| all.iter().find(|node| nodes::name(node) == name);
     let drives_others = is_server(find(name)?);
-    let mut busy = seen.busy_nodes.iter().filter_map(|busy| find(busy));
+    let mut busy = busy_nodes.iter().filter_map(|busy| find(busy));
     busy.any(|node| {
         nodes::name(node) == name || (drives_others && is_ready(node) && !is_remote(node))
     })
     .then_some(Obstacle::Backup)
 }
 
-fn upgrade(seen: &Observed<'_>) -> Option<Obstacle> {
+fn node_upgrade(all: &[Arc<Node>]) -> Option<Obstacle> {
     let is_on_trial =
         |node: &&Arc<Node>| is_ready(node) && rollback_window(&node.metadata).is_some();
-    Some(match seen.nodes.iter().find(is_on_trial) {
-        Some(node) => Obstacle::NodeUpgrade(nodes::name(node).to_owned()),
-        None => Obstacle::WitnessUpgrade(seen.upgrading_witness?.to_owned()),
-    })
+    let node = all.iter().find(is_on_trial)?;
+    Some(Obstacle::NodeUpgrade(nodes::name(node).to_owned()))
 }
 
 /// Fewer than three voters cannot keep their quorum anyway, and servers on etcd need none.

@@ -6,11 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sampan_client::{Client, Error, HttpsTransport, crd};
+use sampan_client::{Client, Error, HttpsTransport};
 use sampan_cluster::ha::peer::{PeerNetwork, Service, UNKNOWN_REQUEST};
 use sampan_lock::DirectoryLock;
 use sampan_store::raft::{CallError, MemberStatus};
-use sampan_types::reboot::RebootPlan;
 use serde::{Deserialize, Serialize};
 
 /// On a witness: the leader's [`Activity`].
@@ -39,8 +38,7 @@ impl Source {
         let mut activity = Activity::default();
         match self {
             Self::Server(client) => {
-                let plan: RebootPlan = crd::singleton(client).await?;
-                activity.rebooting = plan.run.and_then(|run| run.node().map(str::to_owned));
+                activity.rebooting = crate::running::rebooting_node(client).await?;
             }
             Self::Witness { data_dir } => {
                 activity.is_upgrading = sampan_lock::is_directory_locked(data_dir).unwrap_or(true);

@@ -7,7 +7,8 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use sampan_client::nodes::{self, annotation, is_ready, is_server};
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
-use sampan_maintenance::rules::{Observed, Obstacle, Work, may_start};
+use sampan_maintenance::fact::Fact;
+use sampan_maintenance::rules::{Obstacle, Work, may_start};
 use sampan_scheduler::volumes::is_reachable;
 use sampan_types::keys;
 use sampan_types::replicated::{Health, Phase, ReplicatedVolume};
@@ -36,14 +37,15 @@ impl Cluster {
     }
 
     pub(super) fn may_reboot(&self, name: &str) -> Result<(), Obstacle> {
-        let seen = Observed {
-            members: &self.members,
-            nodes: &self.nodes,
-            busy_nodes: &self.busy_nodes,
-            upgrading_witness: self.upgrading_witness.as_deref(),
-            ..Observed::default()
+        let work = Work::Reboot {
+            // The run is this one.
+            rebooting: Fact::Known(None),
+            nodes: Fact::Known(&self.nodes),
+            busy_nodes: Fact::Known(&self.busy_nodes),
+            upgrading_witness: Fact::Known(self.upgrading_witness.clone()),
+            members: Fact::Known(&self.members),
         };
-        may_start(Work::Reboot, name, &seen)
+        may_start(work, name)
     }
 
     /// Why the machine must stay on for now.

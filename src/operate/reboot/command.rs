@@ -13,7 +13,8 @@ use sampan_client::nodes::{self, is_ready};
 use sampan_client::{Client, Error, ListParams, Waiter};
 use sampan_cluster::ha::members::MemberView;
 use sampan_installer::signature::Version;
-use sampan_maintenance::rules::{Observed, Work, may_start};
+use sampan_maintenance::fact::Fact;
+use sampan_maintenance::rules::{Machine, Obstacle, Work, may_start};
 use sampan_types::reboot::window::Window;
 use sampan_types::reboot::{RebootPlan, Run};
 use serde_json::json;
@@ -50,6 +51,18 @@ fn takes_orders(node: &Node) -> bool {
             .ok()
     });
     version.is_some_and(|version| (version.major, version.minor) >= (0, 5))
+}
+
+/// Refuses an order at once. The leader waits for backups and upgrades, when it is the node's turn.
+fn may_order(name: &str, rebooting: Machine, members: Fact<&[MemberView]>) -> Result<(), Obstacle> {
+    let work = Work::Reboot {
+        rebooting,
+        nodes: Fact::CheckedElsewhere,
+        busy_nodes: Fact::CheckedElsewhere,
+        upgrading_witness: Fact::CheckedElsewhere,
+        members,
+    };
+    may_start(work, name)
 }
 
 impl Request {
@@ -95,12 +108,8 @@ impl Request {
             run.log.push(format!("{name} is left out: it {why}"));
         }
         ensure!(!run.queue.is_empty(), "no node can be rebooted");
-        let seen = Observed {
-            members,
-            ..Observed::default()
-        };
         for name in run.queue.iter().filter(|_| !self.if_needed) {
-            may_start(Work::Reboot, name, &seen)?;
+            may_order(name, Fact::CheckedElsewhere, Fact::Known(members))?;
         }
 
         // A bad kernel does the least harm on an agent, a late leader hands over only once, and the command ends with its machine.
@@ -122,11 +131,12 @@ impl Request {
         let run = self.plan(&nodes, members).context("nothing was done")?;
         define(client).await?;
         update(client, |plan| {
-            let seen = Observed {
-                rebooting: plan.active_run().and_then(Run::node),
-                ..Observed::default()
-            };
-            may_start(Work::Reboot, run.node().unwrap_or_default(), &seen)?;
+            let rebooting = Fact::Known(plan.active_run().and_then(Run::node).map(str::to_owned));
+            may_order(
+                run.node().unwrap_or_default(),
+                rebooting,
+                Fact::CheckedElsewhere,
+            )?;
             plan.run = Some(run.clone());
             Ok(())
         })

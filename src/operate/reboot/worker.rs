@@ -8,8 +8,9 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::{Client, Error, Lister, crd};
 use sampan_config::Settings;
 use sampan_installer::{programs, starts_at_boot};
+use sampan_maintenance::fact::Fact;
 use sampan_maintenance::gate::Gate;
-use sampan_maintenance::rules::{Observed, Work, may_start};
+use sampan_maintenance::rules::{Work, may_start};
 use sampan_maintenance::subject::Subject;
 use sampan_types::keys;
 use sampan_types::reboot::{Order, RebootPlan, Reply, Run, Step};
@@ -83,12 +84,16 @@ impl Worker<'_> {
                     "Sampan is not an enabled service there, so it would not start again"
                 );
                 let node = self.nodes.get(None, self.name);
-                // Its health gate uses the same Pod.
-                let seen = Observed {
-                    nodes: node.as_slice(),
-                    ..Observed::default()
+                let own = node.as_ref().map(std::slice::from_ref);
+                // An upgrade's health gate uses the same Pod. The leader checks the rest.
+                let work = Work::Reboot {
+                    rebooting: Fact::CheckedElsewhere,
+                    nodes: Fact::required(own.ok_or("its Node is gone")),
+                    busy_nodes: Fact::CheckedElsewhere,
+                    upgrading_witness: Fact::Inaccessible,
+                    members: Fact::Inaccessible,
                 };
-                may_start(Work::Reboot, self.name, &seen)?;
+                may_start(work, self.name)?;
                 programs::find(PROGRAM, None).context("it has no `reboot` command")?;
                 self.pass_gate(run)
                     .await

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use sampan_client::{Client, HttpsTransport, crd};
+use sampan_client::{Client, HttpsTransport};
 use sampan_cluster::release::{self, checksum};
 use sampan_config::Settings;
 use sampan_installer::environment::RELEASE_KEY;
 use sampan_installer::runtime::Candidate;
 use sampan_installer::signature::{Keys, version_in};
 use sampan_installer::{Error, Upgrade};
+use sampan_maintenance::fact::Fact;
 use sampan_maintenance::gate::Gate;
-use sampan_maintenance::rules::{Observed, Work, may_start};
+use sampan_maintenance::rules::{Obstacle, Work, may_start};
 use sampan_maintenance::subject::Subject;
-use sampan_maintenance::witness;
+use sampan_maintenance::{running, witness};
 use sampan_types::keys::UPGRADE_TRIAL_SECONDS;
-use sampan_types::reboot::RebootPlan;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::attempt::Attempts;
@@ -252,27 +252,34 @@ async fn replace(
         .witness
         .then(|| witness::lock_for_upgrade(&settings.data_dir))
         .transpose()?;
-    let rebooting = if settings.witness {
-        witness::rebooting_node(&transport)
-            .await
-            .context("nothing was done: cannot tell whether a machine is being rebooted")?
-    } else {
-        // An agent cannot read the plan before the first one. An outage fails the gate.
-        let plan = crd::singleton::<RebootPlan>(&client)
-            .await
-            .unwrap_or_default();
-        plan.run.and_then(|run| run.node().map(str::to_owned))
-    };
-    let seen = Observed {
-        rebooting: rebooting.as_deref(),
-        ..Observed::default()
+    let may_upgrade = async || {
+        let rebooting = if settings.witness {
+            Fact::required(witness::rebooting_node(&transport).await)
+        } else {
+            // An agent may not read the plan before the first one.
+            Fact::if_allowed(running::rebooting_node(&client).await)
+        };
+        let work = Work::Upgrade {
+            upgrading_server: Fact::CheckedElsewhere,
+            members: Fact::CheckedElsewhere,
+            rebooting,
+        };
+        may_start(work, &server)
     };
     let result = async {
-        may_start(Work::Upgrade, &server, &seen)?;
+        // The gate waits out a short outage and explains a long one, so a failed read is repeated after it.
+        let is_unknown = match may_upgrade().await {
+            Ok(()) => false,
+            Err(Obstacle::Unknown { .. }) => true,
+            Err(obstacle) => return Err(obstacle.into()),
+        };
         pass(&gate, BASELINE_TIMEOUT).await.context(
                 "nothing was done: this node fails the health gate before the upgrade. To install an executable without \
                  the gate, run its `install` subcommand",
             )?;
+        if is_unknown {
+            may_upgrade().await?;
+        }
         if let Some(version) = &changes.version
             && !gate.is_agent
             && !settings.witness

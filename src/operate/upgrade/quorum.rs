@@ -2,18 +2,16 @@
 
 use anyhow::Context as _;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::{Client, DeleteOptions, HttpsTransport};
 use sampan_cluster::ha::members::MemberView;
 use sampan_config::Settings;
-use sampan_maintenance::rules::{Observed, UPGRADE_LEASE, Work, may_start};
+use sampan_maintenance::fact::Fact;
+use sampan_maintenance::rules::{UPGRADE_LEASE, Work, may_start};
+use sampan_maintenance::running::{self, LEASE_NAMESPACE as NAMESPACE};
 use serde_json::json;
 
 use super::command::warn;
 
-const NAMESPACE: &str = "kube-system";
-/// Longer than an upgrade and its rollback can take.
-const LEASE_DURATION: SignedDuration = SignedDuration::from_mins(40);
 const RELEASE_ATTEMPTS: u32 = 10;
 
 pub(super) struct UpgradeLease {
@@ -34,17 +32,17 @@ pub(super) async fn acquire(
     if members().await?.len() < 2 {
         return Ok(None);
     }
-    if let Ok(held) = client.get::<Lease>(Some(NAMESPACE), UPGRADE_LEASE).await {
-        let holder = held.spec.and_then(|spec| spec.holder_identity);
-        let holder = holder.unwrap_or_default();
-        let since = held.metadata.creation_timestamp.map(|time| time.0);
-        let is_stale =
-            since.is_none_or(|time| Timestamp::now().duration_since(time) > LEASE_DURATION);
-        let seen = Observed {
-            upgrading_server: (!is_stale).then_some(holder.as_str()),
-            ..Observed::default()
-        };
-        may_start(Work::Upgrade, server, &seen)?;
+    let held = running::upgrade_lease(client).await;
+    let holder = held
+        .as_ref()
+        .map(|lease| running::upgrading_server(lease.as_ref()));
+    let work = Work::Upgrade {
+        upgrading_server: Fact::required(holder),
+        members: Fact::CheckedElsewhere,
+        rebooting: Fact::CheckedElsewhere,
+    };
+    may_start(work, server)?;
+    if let Some(held) = held? {
         let uid = held.metadata.uid.unwrap_or_default();
         UpgradeLease { uid }.release(client).await;
     }
@@ -102,14 +100,12 @@ impl UpgradeLease {
 
 /// Returns a warning if the cluster is too small to keep its quorum anyway.
 fn may_restart(members: &[MemberView], server: &str) -> anyhow::Result<Option<&'static str>> {
-    may_start(
-        Work::Upgrade,
-        server,
-        &Observed {
-            members,
-            ..Observed::default()
-        },
-    )?;
+    let work = Work::Upgrade {
+        upgrading_server: Fact::CheckedElsewhere,
+        members: Fact::Known(members),
+        rebooting: Fact::CheckedElsewhere,
+    };
+    may_start(work, server)?;
     if members.iter().any(|member| member.etcd) {
         let serves = |other: &MemberView| other.name != server && other.responsive == Some(true);
         let warning =

@@ -1,10 +1,11 @@
 //! A single server with the user's own CAs: from its first start, through a rotation to others, and after a restore.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use crate::support::machine::fails;
+use crate::support::machine::{Ended, fails};
 use crate::support::process::ControlPlane;
 use crate::support::{Scratch, attempt, run};
 
@@ -18,6 +19,9 @@ done"#;
 /// An administrator by its subject, but of the root and not of the client CA.
 const OUTSIDER: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /O=system:masters/CN=outsider \
     -CA root.crt -CAkey root.key -addext basicConstraints=CA:FALSE -keyout outsider.key -out outsider.crt";
+
+const UPGRADE_LEASE: &str = "{apiVersion: coordination.k8s.io/v1, kind: Lease,
+    metadata: {name: sampan-upgrade, namespace: kube-system}, spec: {holderIdentity: other}}";
 
 fn make_cas(dir: &Path, name: &str) {
     fs::create_dir_all(dir).unwrap();
@@ -92,9 +96,31 @@ fn a_server_starts_with_intermediates_and_rotates_to_others() {
     };
     let error = fails(&mut rotate(&first, ""));
     assert!(error.contains("needs a new key"), "{error}");
+
+    // A new rotation waits for an upgrade, and begins when that has ended.
+    plane.sampan.apply(UPGRADE_LEASE);
+    let error = fails(&mut rotate(&second, "--timeout=0s"));
+    assert!(error.contains("server other is being upgraded"), "{error}");
     // As a node of an older release, it is Ready and never reports.
     let node = "{apiVersion: v1, kind: Node, metadata: {name: old}, status: {conditions: [{type: Ready, status: 'True'}]}}";
     plane.sampan.apply(node);
+    let mut waiting = Ended(rotate(&second, "").stdout(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(waiting.0.stdout.take().unwrap()).lines();
+    assert!(
+        lines
+            .next()
+            .unwrap()
+            .unwrap()
+            .starts_with("waiting to begin: ")
+    );
+    run(&mut plane
+        .sampan
+        .kubectl("-n kube-system delete lease sampan-upgrade"));
+    assert!(lines.any(|line| line.unwrap().contains("waiting for node old: ")));
+    drop(waiting);
+
+    // An interrupted one continues, whatever else runs.
+    plane.sampan.apply(UPGRADE_LEASE);
     let error = fails(&mut rotate(&second, "--timeout=0s"));
     assert!(error.contains("node old: "), "{error}");
     let with_leaked = format!("--kubeconfig={} get --raw /api", leaked.display());

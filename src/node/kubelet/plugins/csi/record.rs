@@ -6,7 +6,6 @@
 use super::volume::{CsiVolume, sha256};
 use crate::dirs::PodDirs;
 use crate::plugins::PLUGINS;
-use sampan_pki::files;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -70,13 +69,11 @@ impl VolumeRecord {
         )
     }
 
-    pub fn save(&self, path: &Path) -> Result<(), sampan_pki::Error> {
-        files::create_private_dir(&path.with_file_name(""))?;
-        files::write_atomic(
-            path,
-            &serde_json::to_vec(self).unwrap_or_default(),
-            files::PRIVATE,
-        )
+    pub fn save(&self, path: &Path) -> Result<(), disk::Error> {
+        let json = serde_json::to_vec(self)
+            .map_err(|error| disk::Error::unwritable(path, error.into()))?;
+        disk::create_dir(&path.with_file_name(""), disk::PRIVATE_DIRECTORY)?;
+        disk::write(path, disk::PRIVATE, json.as_slice())
     }
 
     /// Loads the records of all Pods, with their paths. A volume without one is published again, which writes it.

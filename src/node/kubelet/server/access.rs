@@ -7,7 +7,6 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
-use parking_lot::RwLock;
 use sampan_api::UserInfo;
 use sampan_api::user::well_known;
 use sampan_client::Client;
@@ -28,7 +27,7 @@ const CACHE_SIZE: usize = 1024;
 pub struct KubeletAuth {
     node_name: String,
     client: Client,
-    checker: RwLock<Arc<CertificateChecker>>,
+    checker: CertificateChecker,
     tokens: TtlCache<String, Option<Arc<UserInfo>>>,
     reviews: TtlCache<ReviewKey, bool>,
 }
@@ -48,15 +47,10 @@ impl KubeletAuth {
         Self {
             node_name: node_name.to_owned(),
             client,
-            checker: RwLock::new(Arc::new(checker)),
+            checker,
             tokens: TtlCache::new(CACHE_SIZE),
             reviews: TtlCache::new(CACHE_SIZE),
         }
-    }
-
-    /// Replaces the trusted client CAs.
-    pub fn replace_checker(&self, checker: CertificateChecker) {
-        *self.checker.write() = Arc::new(checker);
     }
 
     pub(super) async fn check(
@@ -91,8 +85,7 @@ impl KubeletAuth {
 
     async fn authenticate(&self, peer: &Peer, headers: &HeaderMap) -> Option<Arc<UserInfo>> {
         if let Some(leaf) = peer.certificates.first() {
-            let checker = Arc::clone(&self.checker.read());
-            match checker.check(&peer.certificates, SystemTime::now()) {
+            match self.checker.check(&peer.certificates, SystemTime::now()) {
                 Ok(()) => return user_of(leaf),
                 Err(error) => tracing::debug!(%error, "client certificate is not trusted"),
             }

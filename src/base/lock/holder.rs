@@ -21,17 +21,16 @@ fn has_foreign_holder(file: &Metadata) -> bool {
     if process::all().any(|process| is_ours(&process) && holds(&process)) {
         return false;
     }
-
-    // A lock can outlast its descriptors, in a memory mapping or in a process that is exiting.
-    let table = fs::read_to_string("/proc/locks").unwrap_or_default();
-    let lockers = Vec::from_iter(table.lines().filter_map(|line| locker(line, file.ino())));
-    if !lockers.is_empty() {
-        let proc = Path::new("/proc");
-        return !lockers.iter().any(|pid| is_ours(&proc.join(pid)));
+    if process::all().any(|process| !is_ours(&process) && holds(&process)) {
+        return true;
     }
 
-    // In a PID namespace, the table omits a lock once the process that took it has ended.
-    process::all().any(|process| !is_ours(&process) && holds(&process))
+    // A lock can outlast its descriptors, in a memory mapping or in a process that is exiting. This table comes last,
+    // because it names the process that took the lock, whose PID may have been reused.
+    let table = fs::read_to_string("/proc/locks").unwrap_or_default();
+    let lockers = Vec::from_iter(table.lines().filter_map(|line| locker(line, file.ino())));
+    let proc = Path::new("/proc");
+    !lockers.is_empty() && !lockers.iter().any(|pid| is_ours(&proc.join(pid)))
 }
 
 fn holds_lock(process: &Path, inode: u64) -> bool {

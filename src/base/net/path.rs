@@ -83,16 +83,10 @@ pub struct ServerDialer {
 }
 
 impl ServerDialer {
-    /// Tries the host's addresses in turn, and returns the last error if none accepts.
+    /// Connects to whichever of the host's addresses accepts first.
     pub async fn connect(self, host: &str, port: u16) -> io::Result<ServerStream> {
-        let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
-        for address in lookup_host((host, port)).await? {
-            match self.connect_to(address).await {
-                Ok(stream) => return Ok(stream),
-                Err(error) => failure = error,
-            }
-        }
-        Err(failure)
+        let addresses = lookup_host((host, port)).await?.collect();
+        crate::dial::race(addresses, |address| self.connect_to(address)).await
     }
 
     async fn connect_to(self, address: SocketAddr) -> io::Result<ServerStream> {

@@ -17,7 +17,6 @@ use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::{Identity, PrivateKey};
 use sampan_util::task;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
@@ -297,7 +296,7 @@ impl Client {
 async fn handshake(url: &str, tls: Option<TlsConnector>) -> Result<Grpc<Channel>, BoxError> {
     let origin: Uri = url.parse()?;
     let host = origin.host().unwrap_or_default().trim_matches(['[', ']']);
-    let stream = TcpStream::connect((host, origin.port_u16().unwrap_or(DEFAULT_PORT))).await?;
+    let stream = sampan_net::dial::connect(host, origin.port_u16().unwrap_or(DEFAULT_PORT)).await?;
     stream.set_nodelay(true)?;
     let stream: BoxedIo = match tls {
         Some(tls) => {

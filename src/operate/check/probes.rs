@@ -187,7 +187,11 @@ impl ProbeSchedule {
 
 impl Probe {
     async fn run(url: String) -> Option<Self> {
-        let connect = TcpStream::connect(host_and_port(&url)?);
+        let server = host_and_port(&url)?;
+        let connect = async {
+            let addresses = tokio::net::lookup_host(server).await?.collect();
+            sampan_net::dial::race(addresses, TcpStream::connect).await
+        };
         let connected = match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
             Ok(connected) => connected.map_err(|error| error.to_string()),
             Err(_) => Err("timed out".to_owned()),

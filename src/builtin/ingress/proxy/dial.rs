@@ -131,14 +131,8 @@ impl Address {
     }
 
     pub(super) async fn connect(&self, source: &SourceAddress) -> io::Result<TcpStream> {
-        let mut result = Err(ErrorKind::NotFound.into());
-        for address in self.targets().await? {
-            result = connect(address, source).await;
-            if result.is_ok() {
-                break;
-            }
-        }
-        result
+        let targets = self.targets().await?;
+        sampan_net::dial::race(targets, |address| connect(address, source)).await
     }
 
     pub(super) async fn connect_udp(

@@ -13,6 +13,7 @@ use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::ClientId;
 use lettre::transport::smtp::{Error as SmtpError, SMTP_PORT, SUBMISSION_PORT, SUBMISSIONS_PORT};
 use sampan_util::task;
+use tokio::net::TcpStream;
 use url::Url;
 
 use crate::SendError;
@@ -113,6 +114,23 @@ fn server_addresses(url: &Url, route: &Route) -> io::Result<Vec<SocketAddr>> {
         addresses.extend((host.as_str(), port).to_socket_addrs()?);
     }
     Ok(addresses)
+}
+
+/// Narrows the route to the address that accepts first, if the server has both IPv6 and IPv4. lettre opens its own
+/// connection and tries one address after another, so a dead family would use up the time.
+async fn race_families(url: &Url, mut route: Route) -> Result<Route, SendError> {
+    let lookup = (url.clone(), route.clone());
+    let servers = task::spawn_blocking(move || server_addresses(&lookup.0, &lookup.1)).await;
+    let servers = servers.map_err(SendError::unreachable)?;
+    let servers = servers.map_err(SendError::unreachable)?;
+    if servers.iter().any(SocketAddr::is_ipv4) && servers.iter().any(SocketAddr::is_ipv6) {
+        let accepts = |server: SocketAddr| async move {
+            TcpStream::connect(server).await.map(|_| server.ip())
+        };
+        let first = sampan_net::dial::race(servers, accepts).await;
+        route.hosts = vec![first.map_err(SendError::unreachable)?.to_string()];
+    }
+    Ok(route)
 }
 
 /// Our address on the way to `server`. RFC 5321 asks for it in `EHLO` of a machine without a public name, and relays
@@ -237,6 +255,8 @@ pub(crate) async fn send(url: &Url, route: Route, message: &Message) -> Result<(
     to.retain(|(position, _)| {
         message.recipients.is_empty() || message.recipients.contains(position)
     });
+    let route = tokio::time::timeout(STEP_TIMEOUT, race_families(url, route)).await;
+    let route = route.map_err(|_| SendError::Timeout)??;
     let url = url.clone();
     let sending = task::spawn_blocking(move || {
         let mut connection = connect(&url, &route, STEP_TIMEOUT)?;
@@ -276,6 +296,18 @@ mod tests {
             let error = result.err().unwrap().to_string();
             assert!(error.ends_with(advice), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn of_two_families_the_one_that_accepts_is_used() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("smtp://mail.test:{}", listener.local_addr().unwrap().port());
+        let route = Route {
+            hosts: vec!["::1".to_owned(), "127.0.0.1".to_owned()],
+            home_ca: None,
+        };
+        let raced = race_families(&url.parse().unwrap(), route).await;
+        assert_eq!(raced.unwrap().hosts, ["127.0.0.1"]);
     }
 
     #[test]

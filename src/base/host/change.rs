@@ -57,6 +57,8 @@ pub enum Change {
     Controllers { path: PathBuf, passed_on: String },
     /// A file or symbolic link that was created. Inverse: remove it.
     File { path: PathBuf },
+    /// A line that was added to another program's file. Inverse: remove that line.
+    Line { path: PathBuf, line: String },
     /// A directory that was created. Inverse: remove it if it is empty or, with `recursive`, with its contents.
     Directory {
         path: PathBuf,
@@ -68,7 +70,10 @@ pub enum Change {
 impl Change {
     /// Whether a reboot reverts the change.
     pub fn ends_with_boot(&self) -> bool {
-        !matches!(self, Self::File { .. } | Self::Directory { .. })
+        !matches!(
+            self,
+            Self::File { .. } | Self::Line { .. } | Self::Directory { .. }
+        )
     }
 
     /// The inode number of the change's network namespace, as `/proc/self/ns/net` shows it.
@@ -125,6 +130,7 @@ impl fmt::Display for Change {
                 write!(f, "controllers of {}: {passed_on}", path.display())
             }
             Self::File { path } => write!(f, "file {}", path.display()),
+            Self::Line { path, line } => write!(f, "line {line:?} in {}", path.display()),
             Self::Directory { path, recursive } => {
                 let with = if *recursive { " and its contents" } else { "" };
                 write!(f, "directory {}{with}", path.display())

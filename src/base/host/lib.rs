@@ -11,6 +11,7 @@
 
 pub mod change;
 pub mod journal;
+pub mod line;
 pub mod mounts;
 pub mod programs;
 pub mod sysctl;

@@ -161,6 +161,7 @@ fn undo(change: &Change, network: &dyn NetworkUndo) -> UndoOutcome {
         Change::Cgroup { path } => remove_cgroup(path).map_err(|e| e.to_string()),
         Change::Controllers { path, passed_on } => return undo_controllers(path, passed_on),
         Change::File { path } => missing_is_fine(fs::remove_file(path)),
+        Change::Line { path, line } => crate::line::remove(path, line).map_err(|e| e.to_string()),
         Change::Directory { path, recursive } => match remove_directory(path, *recursive) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
                 return UndoOutcome::Skipped("it contains files of other software".into());
@@ -286,7 +287,7 @@ pub(crate) mod tests {
     }
 
     #[derive(Default)]
-    struct Recorded(Mutex<Vec<Change>>);
+    pub(crate) struct Recorded(Mutex<Vec<Change>>);
 
     impl NetworkUndo for Recorded {
         fn undo(&self, change: &Change) -> Result<(), String> {

@@ -58,9 +58,9 @@ pub(super) fn stop(found: &Footprint) -> Vec<Step> {
 pub(super) fn release(found: &Footprint) -> Vec<Step> {
     let mut steps = revert(found);
     steps.retain(|step| match step {
-        Step::Undo(Change::File { path } | Change::Directory { path, .. }) => {
-            path.starts_with("/run")
-        }
+        Step::Undo(
+            Change::File { path } | Change::Line { path, .. } | Change::Directory { path, .. },
+        ) => path.starts_with("/run"),
         _ => true,
     });
     steps

@@ -22,6 +22,7 @@ pub mod host_facts;
 pub mod install;
 pub mod ipam;
 pub mod key;
+pub mod managers;
 pub mod names;
 pub mod nat_support;
 pub mod overlay;

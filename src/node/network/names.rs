@@ -5,16 +5,21 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use sampan_netlink::route::MacAddress;
 
+/// The name of a pod's link is this prefix and this many hexadecimal digits.
+pub(crate) const HOST_LINK_PREFIX: &str = "sp";
+pub(crate) const HOST_LINK_DIGITS: usize = 13;
+
 /// The host's end of a pod's link: 15 bytes are all the kernel allows.
 pub fn host_link(sandbox: &str, interface: &str) -> String {
     let hash = fnv1a(format!("{sandbox}/{interface}").as_bytes());
-    format!("sp{:013x}", hash & 0x000f_ffff_ffff_ffff)
+    let digits = hash & 0x000f_ffff_ffff_ffff;
+    format!("{HOST_LINK_PREFIX}{digits:0HOST_LINK_DIGITS$x}")
 }
 
 /// Whether a link is a pod's.
 pub fn is_host_link(name: &str) -> bool {
-    let hash = name.strip_prefix("sp").unwrap_or_default();
-    hash.len() == 13 && hash.bytes().all(|b| b.is_ascii_hexdigit())
+    let hash = name.strip_prefix(HOST_LINK_PREFIX).unwrap_or_default();
+    hash.len() == HOST_LINK_DIGITS && hash.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
 /// A locally administered address made from the pod's own; unique on its link in any case.

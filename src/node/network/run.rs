@@ -24,7 +24,7 @@ use crate::policy::Enforcer;
 use crate::settings::{Paths, Settings, TABLE_NAME};
 use crate::tables::Tables;
 use crate::watch::NetlinkWatch;
-use crate::{apply, install};
+use crate::{apply, install, managers};
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// Back-off for routes that the kernel rejected, unless another change triggers a retry sooner.
@@ -422,6 +422,7 @@ async fn execute(
     let (server, plan) = (server.clone(), plan.clone());
     let task = task::spawn_blocking(move || {
         accept_pod_traffic(&journal, &plan);
+        managers::exclude_links(&journal);
         let mut links = Links::open(&journal)?;
         // The Pods of this node, and its DNS, do not need the overlay.
         let overlay = links

@@ -88,6 +88,8 @@ pub(super) struct Network {
     pub(super) missing_family: Option<&'static str>,
     /// The name and the MTU of the interface with the node's address.
     pub(super) uplink: Option<(String, u32)>,
+    /// A message for each of the host's network managers that may configure our links.
+    pub(super) manager_problems: Vec<String>,
 }
 
 /// What one of the kernel's two packet filters blocks.
@@ -293,6 +295,7 @@ impl Network {
                 }
             }),
             uplink: link.map(|link| (link.name, link.mtu)),
+            manager_problems: sampan_network::managers::problems(),
             forwarding_off: keys.filter(is_off).collect(),
             unrouted_nodes: unrouted.into_iter().map(|node| node.name).collect(),
         }

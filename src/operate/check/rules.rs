@@ -41,6 +41,9 @@ static CHECKS: &[(&str, Rule)] = &[
     ("mount propagation", mount_propagation),
     (checks::IP_FORWARDING, forwarding),
     ("node addresses", node_addresses),
+    ("host network", |facts| {
+        Some(all(Warning, &facts.network.as_ref()?.manager_problems))
+    }),
     ("NAT", nat),
     (checks::FIREWALL, firewall),
     (checks::IPTABLES_LEGACY, legacy),

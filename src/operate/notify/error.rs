@@ -30,6 +30,9 @@ pub enum SendError {
         retry_after: Option<Duration>,
         text: String,
     },
+    /// The status was a success, and the body says otherwise.
+    #[error("the service refused the request{}", quoted(.text))]
+    Refused { is_temporary: bool, text: String },
     #[error("the mail server responded with code {code}{}", quoted(.text))]
     Smtp { code: u16, text: String },
     /// The other recipients have the mail.
@@ -61,6 +64,7 @@ impl SendError {
         const BUSY: [StatusCode; 2] = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS];
         match self {
             Self::Http { status, .. } => !status.is_server_error() && !BUSY.contains(status),
+            Self::Refused { is_temporary, .. } => !is_temporary,
             Self::Smtp { code, .. } => *code >= 500,
             Self::Unreachable(_) | Self::Timeout | Self::Recipient { .. } => false,
         }
@@ -73,6 +77,7 @@ impl SendError {
             Self::Timeout => {}
             Self::Unreachable(text)
             | Self::Http { text, .. }
+            | Self::Refused { text, .. }
             | Self::Smtp { text, .. }
             | Self::Recipient { text, .. } => {
                 for secret in secrets(url, example) {

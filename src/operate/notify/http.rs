@@ -6,27 +6,31 @@ use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use sampan_net::{BoxError, ClientConfig, ClientTls, HttpClient, Trust};
 use serde_json::Value;
 use url::Url;
 
 use crate::SendError;
+use crate::refusal::Detector;
 use crate::route::Route;
 use crate::target::{bearer_token, login};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// A body that never ends must not turn a delivered message into a timeout.
+const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 const USER_AGENT: &str = concat!("sampan/", env!("CARGO_PKG_VERSION"));
-/// Where Gotify, Telegram, Pushover, Discord and ntfy put the text of an error. Gotify's `error` only repeats the status.
-const ERROR_FIELDS: [&str; 5] = [
+/// Where Gotify, Telegram, Pushover, Discord, ntfy and Uptime Kuma put the text of an error. Gotify's `error` only repeats the status.
+const ERROR_FIELDS: [&str; 6] = [
     "/errorDescription",
     "/description",
     "/errors/0",
     "/message",
     "/error",
+    "/msg",
 ];
 
 pub(crate) struct Post {
@@ -49,7 +53,12 @@ impl Post {
 }
 
 /// Sends a GET without `post`. Redirects are not followed, since they would pass the secret on.
-pub(crate) async fn send(url: Url, route: Route, post: Option<Post>) -> Result<(), SendError> {
+pub(crate) async fn send(
+    url: Url,
+    route: Route,
+    post: Option<Post>,
+    refusal: Detector,
+) -> Result<(), SendError> {
     let trust = match &route.home_ca {
         // A machine that needs no TLS may have no CA bundle.
         _ if url.scheme() == "http" => Trust::Anything,
@@ -60,7 +69,13 @@ pub(crate) async fn send(url: Url, route: Route, post: Option<Post>) -> Result<(
     let response = response.map_err(|_| SendError::Timeout)?;
     let response = response.map_err(|error| SendError::unreachable(root_cause(&*error)))?;
     if response.status().is_success() {
-        return Ok(());
+        let Some(meant) = refusal(response.body()) else {
+            return Ok(());
+        };
+        return Err(SendError::Refused {
+            is_temporary: meant == StatusCode::TOO_MANY_REQUESTS || meant.is_server_error(),
+            text: error_text(response.body()),
+        });
     }
     Err(SendError::Http {
         status: response.status(),
@@ -69,7 +84,7 @@ pub(crate) async fn send(url: Url, route: Route, post: Option<Post>) -> Result<(
     })
 }
 
-/// Has the body only if the request failed.
+/// The body is empty if it is too long or too slow.
 pub(crate) async fn exchange(
     mut url: Url,
     route: Route,
@@ -107,10 +122,9 @@ pub(crate) async fn exchange(
         http2: false,
     })?;
     let (head, body) = client.send(request).await?.into_parts();
-    if head.status.is_success() {
-        return Ok(Response::from_parts(head, Bytes::new()));
-    }
-    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect();
+    let body = tokio::time::timeout(BODY_TIMEOUT, body).await;
+    let body = body.ok().and_then(Result::ok);
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
     Ok(Response::from_parts(head, body))
 }

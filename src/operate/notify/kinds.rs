@@ -8,6 +8,7 @@ use url::{Url, form_urlencoded};
 use crate::http::Post;
 use crate::ledger::{Notice, Outcome};
 use crate::message::{Message, timestamp};
+use crate::refusal;
 use crate::target::{bearer_token, login, parameter};
 
 /// Discord may block a client whose name has another format.
@@ -23,6 +24,8 @@ pub struct Kind {
     pub(crate) channel: Channel,
     /// The service bans a client that tries again after a 404.
     pub(crate) is_not_found_final: bool,
+    /// Finds a refusal in a response whose status is a success.
+    pub(crate) refusal: refusal::Detector,
 }
 
 #[derive(Clone, Copy)]
@@ -43,6 +46,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 4000,
         channel: Channel::Post(ntfy),
         is_not_found_final: false,
+        refusal: refusal::never,
     },
     Kind {
         name: "webhook",
@@ -51,6 +55,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 30_000,
         channel: Channel::Post(webhook),
         is_not_found_final: false,
+        refusal: refusal::healthchecks,
     },
     Kind {
         name: "slack",
@@ -59,6 +64,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 4000,
         channel: Channel::Post(slack),
         is_not_found_final: false,
+        refusal: refusal::slack,
     },
     Kind {
         name: "discord",
@@ -68,6 +74,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 1990,
         channel: Channel::Post(discord),
         is_not_found_final: true,
+        refusal: refusal::never,
     },
     Kind {
         name: "telegram",
@@ -76,6 +83,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 4096,
         channel: Channel::Post(telegram),
         is_not_found_final: false,
+        refusal: refusal::telegram,
     },
     Kind {
         name: "gotify",
@@ -84,6 +92,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 4000,
         channel: Channel::Post(gotify),
         is_not_found_final: false,
+        refusal: refusal::never,
     },
     Kind {
         name: "pushover",
@@ -92,6 +101,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 1024,
         channel: Channel::Post(pushover),
         is_not_found_final: false,
+        refusal: refusal::pushover,
     },
     Kind {
         name: "mail",
@@ -100,6 +110,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 100_000,
         channel: Channel::Mail,
         is_not_found_final: false,
+        refusal: refusal::never,
     },
     Kind {
         name: "heartbeat",
@@ -108,6 +119,7 @@ pub static KINDS: &[Kind] = &[
         max_bytes: 0,
         channel: Channel::Ping,
         is_not_found_final: false,
+        refusal: refusal::heartbeat,
     },
 ];
 

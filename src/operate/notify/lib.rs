@@ -16,6 +16,7 @@ pub mod ledger;
 mod message;
 pub mod metric;
 pub mod quorum;
+mod refusal;
 mod returns;
 mod route;
 pub mod state;

@@ -84,9 +84,11 @@ impl Target {
             Channel::Post(render) => {
                 let mut url = self.url.clone();
                 let post = render(&mut url, message);
-                crate::http::send(url, route, Some(post)).await
+                crate::http::send(url, route, Some(post), self.kind.refusal).await
             }
-            Channel::Ping => crate::http::send(self.url.clone(), route, None).await,
+            Channel::Ping => {
+                crate::http::send(self.url.clone(), route, None, self.kind.refusal).await
+            }
             Channel::Mail => mail::send(&self.url, route, message).await,
         };
         result.map_err(|error| error.redacted(&self.url, self.kind.example))

@@ -501,3 +501,44 @@ async fn a_recipient_that_is_deferred_gets_the_mail_later_and_the_others_once() 
     assert_eq!(*received.lock().unwrap(), ["<me@a.test>", "<grey@a.test>"]);
     assert_eq!(leader.ledger, Ledger::default());
 }
+
+#[tokio::test]
+async fn a_refusal_inside_a_200_is_a_failure_where_the_service_answers_so() {
+    #[rustfmt::skip]
+    let cases = [
+        ("heartbeat", "OK", None),
+        ("heartbeat", "OK (not found)", Some(("OK (not found)", true))),
+        ("heartbeat", "OK (rate limited)\n", Some(("OK (rate limited)", false))),
+        ("heartbeat", r#"{"ok":true}"#, None),
+        ("heartbeat", r#"{"ok":false,"msg":"no monitor hunter2"}"#, Some(("no monitor ***", true))),
+        ("heartbeat", "<p>not found</p>", None),
+        ("webhook", "OK (not found)", Some(("OK (not found)", true))),
+        ("webhook", r#"{"ok":false}"#, None),
+        ("slack", r#"{"ok":false,"error":"invalid_auth"}"#, Some(("invalid_auth", true))),
+        ("slack", r#"{"success":false,"error":"no room"}"#, Some(("no room", true))),
+        ("slack", "Webhook message delivery failed", Some(("Webhook message delivery failed", false))),
+        ("telegram", r#"{"ok":false,"description":"no chat"}"#, Some(("no chat", true))),
+        ("telegram", r#"{"ok":true,"result":{"text":"OK (not found)"}}"#, None),
+        ("pushover", r#"{"status":0,"errors":["no device"]}"#, Some(("no device", true))),
+        ("pushover", r#"{"status":1}"#, None),
+    ];
+    for (kind, body, expected) in cases {
+        let (address, _) = mock(Failure {
+            requests: 1,
+            status: 200,
+            retry_after: None,
+            body,
+        })
+        .await;
+        let url = format!("http://{address}/hunter2/sendMessage?chat_id=1&token=t&user=u");
+        let sent = target(kind, &url)[0]
+            .send_test(&Cluster::local(&home(), DOMAIN))
+            .await;
+        let found = sent
+            .err()
+            .map(|error| (error.to_string(), error.is_refusal()));
+        let expected = expected
+            .map(|(text, is_final)| (format!("the service refused the request: {text}"), is_final));
+        assert_eq!(found, expected, "{kind} {body}");
+    }
+}

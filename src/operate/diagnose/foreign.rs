@@ -90,6 +90,7 @@ const TEXTS: &[(Origin, &[&str], Sign, &str)] = {
     use Origin::{CertificateIssuer, CertificateName, Connection, Container, ErrorPage, Failure, ImagePull, TlsClient};
     &[
     (ImagePull, &["no match for platform", "no matching manifest"], Sign::Other, "it is not built for this node's architecture"),
+    (ImagePull, &["no unpack platforms", "content digest*not found"], Sign::Other, "the registry has it, but containerd fetched nothing for this node's platform; it may be built only for another architecture, such as a 32-bit one"),
     (ImagePull, &["toomanyrequests", "429 too many"], Sign::Other, "the registry limits the rate of pulls"),
     (ImagePull, &["repository does not exist"], Sign::Other, "it does not exist, or the registry wants a pull secret"),
     (ImagePull, &["unauthorized", "authorization failed", "no basic auth", "403 forbidden", "denied"], Sign::Other, "the registry wants credentials from a valid pull secret"),

@@ -81,7 +81,12 @@ fn render_service(toml: &mut Toml, config: &ContainerdConfig) {
     toml.table("plugins.\"io.containerd.nri.v1.nri\"");
     toml.flag("disable", true);
 
-    // containerd 2.1 pulls through the transfer service, which unpacks only for the snapshotters listed here.
+    // containerd 2.1 would pull through the transfer service, which fetches only the CPU's exact platform. It would miss
+    // an image for arm/v7 on arm64, or for arm/v6 on arm/v7, which the CPU runs and earlier versions pull.
+    toml.table("plugins.\"io.containerd.cri.v1.images\"");
+    toml.flag("use_local_image_pull", true);
+
+    // The transfer service, which `ctr` uses, unpacks only for the snapshotters listed here.
     toml.table("[plugins.\"io.containerd.transfer.v1.local\".unpack_config]");
     toml.text("platform", &format!("linux/{}", oci::host_architecture()));
     toml.text("snapshotter", &config.snapshotter);
@@ -240,6 +245,12 @@ mod tests {
         let unpack = text.split_once(".unpack_config]]\n").map(|(_, rest)| rest);
         let second_key = unpack.and_then(|table| table.lines().nth(1));
         assert_eq!(second_key, Some("snapshotter = \"btrfs\""));
+    }
+
+    #[test]
+    fn images_for_a_compatible_platform_are_pulled() {
+        let expected = "[plugins.\"io.containerd.cri.v1.images\"]\nuse_local_image_pull = true\n";
+        assert!(render_config(&config()).contains(expected));
     }
 
     #[test]

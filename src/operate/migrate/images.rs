@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sampan_cri::containerd::services::images::v1::{Image, ListImagesRequest};
-use sampan_cri::import::oci::{Descriptor, Index, ManifestDocument};
+use sampan_cri::import::oci::{self, Descriptor, Index, ManifestDocument};
 use sampan_cri::import::reference;
 use sampan_cri::runtime::v1::ListContainersRequest;
 use sampan_cri::{Containerd, Runtime};
@@ -157,12 +157,10 @@ impl Export {
                 serde_json::from_slice(&document).ok()?,
                 depth.checked_sub(1)?,
             );
-            let mut children = index.manifests.iter().filter(|one| {
-                one.platform
-                    .as_ref()
-                    .is_none_or(|platform| platform.is_host())
-            });
-            children.find_map(|child| self.blobs_of(child, depth))?
+            let children = oci::candidates(&index.manifests, oci::host_architecture());
+            children
+                .into_iter()
+                .find_map(|child| self.blobs_of(child, depth))?
         } else {
             let manifest: ManifestDocument = serde_json::from_slice(&document).ok()?;
             manifest
@@ -210,7 +208,7 @@ impl Export {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use sampan_cri::containerd::types;
-    use sampan_cri::import::{layout, oci};
+    use sampan_cri::import::layout;
 
     use super::*;
     use crate::files::testing::Tree;

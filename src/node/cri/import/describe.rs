@@ -97,9 +97,9 @@ fn resolve(root: &Path, name: String, target: Descriptor) -> Option<Image> {
         true => read_blob::<Index>(root, &target.digest)?.manifests,
         false => vec![target.clone()],
     };
-    let manifest = candidates
+    let manifest = oci::candidates(&candidates, oci::host_architecture())
         .into_iter()
-        .filter(|one| one.platform.as_ref().is_none_or(oci::Platform::is_host))
+        .cloned()
         .find_map(complete)?;
     let index = target
         .is_index()

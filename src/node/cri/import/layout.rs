@@ -83,11 +83,7 @@ impl Reader<'_> {
         target: &Descriptor,
         depth: usize,
     ) -> Result<Option<ResolvedManifest>, Error> {
-        if target
-            .platform
-            .as_ref()
-            .is_some_and(|p| p.os != "linux" || p.architecture != self.architecture)
-        {
+        if target.rank(self.architecture).is_none() {
             return Ok(None);
         }
         let Some(data) = self.blob(&target.digest) else {
@@ -102,7 +98,7 @@ impl Reader<'_> {
         }
         let index: Index = self.document(&data, &target.digest)?;
         self.bundle.blobs.insert(target.digest.clone(), data);
-        for child in &index.manifests {
+        for child in oci::candidates(&index.manifests, self.architecture) {
             if let Some((manifest, mut indexes)) = self.find(child, depth - 1)? {
                 indexes.insert(0, (plain(target), vec![plain(child)]));
                 return Ok(Some((manifest, indexes)));

@@ -90,12 +90,41 @@ pub fn host_architecture() -> &'static str {
 }
 
 impl Platform {
-    pub fn is_host(&self) -> bool {
-        self.os == "linux" && self.architecture == host_architecture()
+    /// How well the platform suits a Linux machine of this architecture: lower is better, and `None` does not run.
+    fn rank(&self, architecture: &str) -> Option<u8> {
+        if self.os != "linux" || self.architecture != architecture {
+            return None;
+        }
+        match (architecture, self.variant.trim_start_matches('v')) {
+            // Our 32-bit ARM nodes are ARMv7, which also runs the code of earlier versions.
+            (_, "") | ("arm", "7") | ("arm64", "8" | "8.0") | ("amd64", "1") => Some(0),
+            ("arm", "6") => Some(1),
+            ("arm", "5") => Some(2),
+            ("arm", _) => None,
+            // Such as amd64/v3, which only newer CPUs run.
+            _ => Some(3),
+        }
     }
 }
 
+/// The entries of an index that a machine of this architecture can use, the best first, as containerd chooses.
+pub fn candidates<'a>(manifests: &'a [Descriptor], architecture: &str) -> Vec<&'a Descriptor> {
+    let mut usable = Vec::from_iter(
+        manifests
+            .iter()
+            .filter(|entry| entry.rank(architecture).is_some()),
+    );
+    usable.sort_by_key(|entry| entry.rank(architecture));
+    usable
+}
+
 impl Descriptor {
+    /// As [`Platform::rank`]. An entry without a platform may suit any machine, and comes last.
+    pub(crate) fn rank(&self, architecture: &str) -> Option<u8> {
+        let platform = self.platform.as_ref();
+        platform.map_or(Some(u8::MAX), |platform| platform.rank(architecture))
+    }
+
     pub fn is_index(&self) -> bool {
         self.media_type == OCI_INDEX || self.media_type == DOCKER_INDEX
     }
@@ -143,6 +172,35 @@ pub fn chain_ids(diff_ids: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_best_variant_comes_first_and_one_for_a_newer_arm_never() {
+        let entry = |name: &str| {
+            let mut parts = name.split('/').map(str::to_owned);
+            let mut next = || parts.next().unwrap_or_default();
+            Descriptor {
+                digest: name.to_owned(),
+                platform: Some(Platform {
+                    os: next(),
+                    architecture: next(),
+                    variant: next(),
+                }),
+                ..Descriptor::default()
+            }
+        };
+        let index = "linux/amd64/v3 windows/amd64 linux/amd64 linux/arm/v5 linux/arm/v6 linux/arm/v8 linux/arm/v7 linux/arm64/v8";
+        let index = Vec::from_iter(index.split(' ').map(entry));
+        for (architecture, expected) in [
+            ("arm", "linux/arm/v7 linux/arm/v6 linux/arm/v5"),
+            ("arm64", "linux/arm64/v8"),
+            ("amd64", "linux/amd64 linux/amd64/v3"),
+            ("riscv64", ""),
+        ] {
+            let found = candidates(&index, architecture);
+            let found = Vec::from_iter(found.iter().map(|entry| entry.digest.as_str()));
+            assert_eq!(found.join(" "), expected);
+        }
+    }
 
     #[test]
     fn chain_of_one_is_the_layer_and_of_two_a_digest_of_both() {

@@ -35,7 +35,7 @@ pub async fn ensure(importer: &Importer) -> Result<(), import::Error> {
 pub fn bundle() -> Option<Bundle> {
     let program = program(std::env::consts::ARCH)?;
     let layer = layer(&program);
-    let config = serde_json::json!({
+    let mut config = serde_json::json!({
         "architecture": oci::host_architecture(),
         "os": "linux",
         "config": {
@@ -46,6 +46,9 @@ pub fn bundle() -> Option<Bundle> {
         },
         "rootfs": {"type": "layers", "diff_ids": [oci::digest(&layer)]},
     });
+    if oci::host_architecture() == "arm" {
+        config["variant"] = "v7".into();
+    }
     let mut bundle = Bundle::from_memory(NAME, layer, &config);
     let mut alias = bundle.images.first()?.clone();
     alias.name = ALIAS.to_owned();
@@ -54,6 +57,7 @@ pub fn bundle() -> Option<Bundle> {
 }
 
 const BASE: u64 = 0x40_0000;
+/// The offset of the code. The headers of a 32-bit file are shorter, and padded.
 const HEADERS: u64 = 64 + 56;
 const SIGINT: u32 = 2;
 const SIGTERM: u32 = 15;
@@ -73,6 +77,9 @@ struct Addresses {
 
 struct Architecture {
     machine: u16,
+    is_64_bit: bool,
+    /// `e_flags` of the ELF header.
+    elf_flags: u32,
     /// Flags and restorer as the kernel insists on them; our handler never returns.
     action_flags: u64,
     /// The system calls that sleep and that end the process.
@@ -85,6 +92,8 @@ struct Architecture {
 
 const X86_64: Architecture = Architecture {
     machine: 62,
+    is_64_bit: true,
+    elf_flags: 0,
     action_flags: 0x0400_0000,
     calls: [34, 231],
     code: x86_64,
@@ -94,6 +103,8 @@ const X86_64: Architecture = Architecture {
 
 const AARCH64: Architecture = Architecture {
     machine: 183,
+    is_64_bit: true,
+    elf_flags: 0,
     action_flags: 0,
     calls: [73, 94],
     code: aarch64,
@@ -101,10 +112,32 @@ const AARCH64: Architecture = Architecture {
     exit_at: (3 * 6 + 2 * 7 + 8) * 4,
 };
 
+const ARMV7: Architecture = Architecture {
+    machine: 40,
+    is_64_bit: false,
+    // Version 5 of the EABI.
+    elf_flags: 0x0500_0000,
+    action_flags: 0,
+    calls: [29, 248],
+    code: armv7,
+    length: (3 * 11 + 2 * 13 + 4 + 5) * 4,
+    exit_at: (3 * 11 + 2 * 13 + 4) * 4,
+};
+
+impl Architecture {
+    /// Encodes values that are as wide as a pointer. All of ours fit in 32 bits.
+    fn words(&self, values: &[u64]) -> Vec<u8> {
+        let width = if self.is_64_bit { 8 } else { 4 };
+        let bytes = |value: &u64| value.to_le_bytes().into_iter().take(width);
+        values.iter().flat_map(bytes).collect()
+    }
+}
+
 fn program(architecture: &str) -> Option<Vec<u8>> {
     let target = match architecture {
         "x86_64" => X86_64,
         "aarch64" => AARCH64,
+        "arm" => ARMV7,
         _ => return None,
     };
     let data = (HEADERS + target.length).next_multiple_of(8);
@@ -119,11 +152,10 @@ fn program(architecture: &str) -> Option<Vec<u8>> {
     file.extend((target.code)(&addresses));
     file.resize(data as usize, 0);
     // handler, flags, restorer, mask; handler 1 is SIG_IGN.
-    for word in [1, target.action_flags, addresses.exit, 0] {
-        file.extend(u64::to_le_bytes(word));
-    }
-    for word in [addresses.exit, target.action_flags, addresses.exit, 0] {
-        file.extend(u64::to_le_bytes(word));
+    for handler in [1, addresses.exit] {
+        let mut action = target.words(&[handler, target.action_flags, addresses.exit]);
+        action.resize(32, 0);
+        file.extend(action);
     }
     file.extend(filter);
     Some(file)
@@ -135,8 +167,9 @@ fn filter(target: &Architecture, at: u64) -> Vec<u8> {
     const LOAD: u16 = 0x20;
     const EQUALS: u16 = 0x15;
     const RETURN: u16 = 0x06;
-    // `AUDIT_ARCH_*` for a 64-bit little-endian machine.
-    let architecture = 0xc000_0000 | u32::from(target.machine);
+    // `AUDIT_ARCH_*`: the flags for little-endian and for 64 bits, and the machine.
+    let architecture =
+        0x4000_0000 | (u32::from(target.is_64_bit) << 31) | u32::from(target.machine);
     // Opcode, jump offsets if true and if false, operand.
     let steps: [(u16, [u8; 2], u32); 7] = [
         (LOAD, [0, 0], 4),
@@ -147,7 +180,8 @@ fn filter(target: &Architecture, at: u64) -> Vec<u8> {
         (RETURN, [0, 0], 0x0005_0001),
         (RETURN, [0, 0], 0x7fff_0000),
     ];
-    let mut out = [steps.len() as u64, at + 16].map(u64::to_le_bytes).concat();
+    let mut out = target.words(&[steps.len() as u64, at + 16]);
+    out.resize(16, 0);
     for (operation, skips, operand) in steps {
         out.extend(operation.to_le_bytes());
         out.extend(skips);
@@ -158,25 +192,37 @@ fn filter(target: &Architecture, at: u64) -> Vec<u8> {
 
 /// ELF header and one segment, readable and executable, that holds the whole file.
 fn headers(target: &Architecture, size: u64) -> Vec<u8> {
-    let mut out = b"\x7fELF\x02\x01\x01".to_vec();
+    const LOADABLE: u32 = 1;
+    const READ_AND_EXECUTE: u32 = 5;
+    let (class, header_size, segment_size): (u8, u16, u16) = if target.is_64_bit {
+        (2, 64, 56)
+    } else {
+        (1, 52, 32)
+    };
+    let mut out = vec![0x7f, b'E', b'L', b'F', class, 1, 1];
     out.resize(16, 0);
     for half in [2, target.machine] {
         out.extend(u16::to_le_bytes(half));
     }
     out.extend(u32::to_le_bytes(1));
-    for word in [BASE + HEADERS, 64, 0] {
-        out.extend(u64::to_le_bytes(word));
-    }
-    out.extend(u32::to_le_bytes(0));
-    for half in [64, 56, 1, 0, 0, 0] {
+    out.extend(target.words(&[BASE + HEADERS, u64::from(header_size), 0]));
+    out.extend(target.elf_flags.to_le_bytes());
+    for half in [header_size, segment_size, 1, 0, 0, 0] {
         out.extend(u16::to_le_bytes(half));
     }
-    for word in [1u32, 5] {
-        out.extend(u32::to_le_bytes(word));
-    }
-    for word in [0, BASE, BASE, size, size, 0x1_0000] {
-        out.extend(u64::to_le_bytes(word));
-    }
+
+    // The two classes have the segment's flags in different places.
+    let flags = READ_AND_EXECUTE.to_le_bytes().to_vec();
+    let extent = target.words(&[0, BASE, BASE, size, size]);
+    let fields = if target.is_64_bit {
+        [flags, extent]
+    } else {
+        [extent, flags]
+    };
+    out.extend(LOADABLE.to_le_bytes());
+    out.extend(fields.concat());
+    out.extend(target.words(&[0x1_0000]));
+    out.resize(HEADERS as usize, 0);
     out
 }
 
@@ -239,6 +285,40 @@ fn aarch64(at: &Addresses) -> Vec<u8> {
     code.iter().flat_map(|word| word.to_le_bytes()).collect()
 }
 
+fn armv7(at: &Addresses) -> Vec<u8> {
+    const SVC: u32 = 0xef00_0000;
+    // movw and movt
+    let set = |register: u32, value: u32| {
+        let half = |operation: u32, half: u32| {
+            operation | ((half >> 12) << 16) | (register << 12) | (half & 0xfff)
+        };
+        [
+            half(0xe300_0000, value & 0xffff),
+            half(0xe340_0000, value >> 16),
+        ]
+    };
+    // The arguments go into r0 and up, and the number into r7.
+    let call = |number: u32, arguments: &[u32]| {
+        let registers = (0..).zip(arguments.iter().copied()).chain([(7, number)]);
+        let loads = registers.flat_map(|(register, value)| set(register, value));
+        Vec::from_iter(loads.chain([SVC]))
+    };
+
+    let mut code = Vec::new();
+    for (signal, action) in [(SIGCHLD, at.ignore), (SIGTERM, at.end), (SIGINT, at.end)] {
+        code.extend(call(174, &[signal, action as u32, 0, 8])); // rt_sigaction
+    }
+    code.extend(call(172, &[SET_NO_NEW_PRIVS, 1, 0, 0, 0])); // prctl
+    code.extend(call(
+        172,
+        &[SET_SECCOMP, MODE_FILTER, at.filter as u32, 0, 0],
+    ));
+    code.extend(call(29, &[])); // pause
+    code.push(0xea00_0000 | (-5i32 as u32 & 0x00ff_ffff)); // and again
+    code.extend(call(248, &[0])); // exit_group(0)
+    code.iter().flat_map(|word| word.to_le_bytes()).collect()
+}
+
 /// A tar file with the program as `/pause`.
 fn layer(program: &[u8]) -> Bytes {
     let mut header = [0; 512];
@@ -270,7 +350,7 @@ mod tests {
 
     #[test]
     fn code_is_as_long_as_the_table_says() {
-        for (name, target) in [("x86_64", X86_64), ("aarch64", AARCH64)] {
+        for (name, target) in [("x86_64", X86_64), ("aarch64", AARCH64), ("arm", ARMV7)] {
             let at = Addresses {
                 ignore: BASE + 0x200,
                 end: BASE + 0x220,
@@ -278,6 +358,20 @@ mod tests {
                 exit: BASE + 0x100,
             };
             assert_eq!((target.code)(&at).len() as u64, target.length, "{name}");
+        }
+    }
+
+    /// The next test runs only this machine's program. Run a changed one under `qemu-arm -strace` or
+    /// `qemu-aarch64 -strace` before you change its digest here.
+    #[test]
+    fn the_programs_are_those_that_were_tried() {
+        for (architecture, expected) in [
+            ("x86_64", "sha256:9be512a3e0919d8e"),
+            ("aarch64", "sha256:2fd820e1403958bc"),
+            ("arm", "sha256:a14064208ecbf971"),
+        ] {
+            let digest = oci::digest(&program(architecture).unwrap());
+            assert!(digest.starts_with(expected), "{architecture}: {digest}");
         }
     }
 

@@ -12,6 +12,7 @@
 pub mod change;
 pub mod journal;
 pub mod line;
+pub mod memory;
 pub mod mounts;
 pub mod programs;
 pub mod sysctl;

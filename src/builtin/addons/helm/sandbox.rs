@@ -78,6 +78,8 @@ impl Sandbox {
             false => STANDARD_PATH.into(),
         };
         environment.push(("PATH", path));
+        let go_settings = sampan_host::memory::go_environment().into_iter();
+        environment.extend(go_settings.map(|(name, value)| (name, value.into())));
         let mut hosts_file = None;
         if let Some(HostEntry { address, names }) = repository {
             let own = fs::read_to_string(HOSTS).unwrap_or_default();

@@ -17,6 +17,7 @@ use crate::resolv::{ClusterDnsConfig, HostResolvConf};
 use crate::runtime::{self, info, pause};
 use crate::settings::Settings;
 use crate::shim_groups::ShimGroups;
+use crate::start_limit::StartLimit;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -38,6 +39,7 @@ pub struct Context {
     pub channel: Channel,
     pub runtime: Runtime,
     pub shim_groups: ShimGroups,
+    pub start_limit: StartLimit,
     pub puller: Puller,
     pub update_hook: Option<crate::updates::UpdateHook>,
     pub image_volumes: ImageVolumes,

@@ -331,6 +331,7 @@ impl Kubelet {
             dra: DraManager::new(name, client.clone(), self.recorder.clone(), runtime.clone()),
             watcher: self.parts.watcher.clone(),
             shim_groups: crate::shim_groups::ShimGroups::new(&self.settings),
+            start_limit: crate::start_limit::StartLimit::new(sampan_host::memory::available_bytes),
             update_hook: self.parts.update_hook.clone(),
             began_at: Timestamp::now(),
             settings: Arc::clone(&self.settings),

@@ -72,6 +72,7 @@ pub mod server;
 pub mod settings;
 pub mod shim_groups;
 pub mod start;
+pub mod start_limit;
 pub mod state;
 pub mod static_pods;
 pub mod status;

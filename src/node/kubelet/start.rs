@@ -175,7 +175,8 @@ impl StartSequence {
             self.resize_pod_cgroup().await;
         }
         self.stop_predecessors(container).await?;
-        let id = self.launch(container, &config, sandbox).await?;
+        let launch = Box::pin(self.launch(container, &config, sandbox));
+        let id = self.context.start_limit.run(launch).await?;
         self.note(container, false, "Started", "Container started".to_owned());
         report(StartProgress::Running(Box::new(StartedRun {
             id: id.clone(),

@@ -248,6 +248,13 @@ impl JobContext {
         }
         let runtime_handler = self.context.runtime_handler(&self.pod).await?;
         self.prepare_user_namespace(&runtime_handler).await?;
+        let run = Box::pin(self.run_sandbox(attempt, runtime_handler));
+        self.context.start_limit.run(run).await
+    }
+
+    /// The shim is reserved only now. If the founder of its group still waited for its turn, other Pods would give up
+    /// on that group and start shims of their own.
+    async fn run_sandbox(&self, attempt: u32, runtime_handler: String) -> Result<String, String> {
         let reservation = self.reserve_shim(&runtime_handler).await?;
         let group = reservation.as_ref().map(Reservation::name);
         let request = RunPodSandboxRequest {

@@ -1,6 +1,7 @@
 //! What users of each release have keeps working: their data directories, backups and options. The inputs are frozen in
 //! `data/compat`.
 
+mod apps;
 mod compose;
 mod ha;
 mod history;

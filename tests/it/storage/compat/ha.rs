@@ -38,10 +38,13 @@ fn kubectl(process: &Sampan, server: usize, arguments: &str) -> Result<String, S
     )))
 }
 
+fn has_reboot_plan(release: &str) -> bool {
+    ["0.5.0", "0.6.0"].contains(&release)
+}
+
 fn assert_is_whole(release: &str, process: &Sampan, server: usize) {
     let get = |path: &str| kubectl(process, server, &format!("get --raw {path}"));
-    // One more is the RebootPlan.
-    let count = if release == "0.5.0" { 19 } else { 18 };
+    let count = if has_reboot_plan(release) { 19 } else { 18 };
     assert_eq!(assert_serves(&format!("{release}/dump.jsonl"), get), count);
 }
 
@@ -73,6 +76,7 @@ fn member_id(directory: &Path) -> u64 {
 fn a_single_server_and_a_backup_read_back_whole() {
     open_single_server_and_backup("ha");
     open_single_server_and_backup("0.5.0");
+    open_single_server_and_backup("0.6.0");
     // These have the same formats as `ha`.
     if long() {
         open_single_server_and_backup("0.2.0");
@@ -93,7 +97,7 @@ fn open_single_server_and_backup(release: &str) {
     for directory in [single, restored] {
         let mut process = start(&directory, &machine, 0, &[]);
         assert_is_whole(release, &process, 0);
-        if release == "0.5.0" && directory.ends_with("restored") {
+        if has_reboot_plan(release) && directory.ends_with("restored") {
             assert_reboot_window_is_suspended(&process);
             assert_is_whole(release, &process, 0);
         }
@@ -135,6 +139,7 @@ fn three_members_resume_as_they_were() {
 #[test]
 fn two_servers_and_a_witness_resume_as_they_were() {
     resume_two_servers_and_a_witness("0.5.0");
+    resume_two_servers_and_a_witness("0.6.0");
     // The witnesses of these have the formats of 0.5.0's, and so do the servers since 0.3.0. Those of 0.2.0 have the log of `ha`.
     if long() {
         resume_two_servers_and_a_witness("0.2.0");

@@ -101,6 +101,7 @@ impl Machine {
             "0.3.0/options.txt",
             "0.4.0/options.txt",
             "0.5.0/options.txt",
+            "0.6.0/options.txt",
         ];
         let text = self.expand(&lists.map(read).concat());
         let lines: Vec<Vec<String>> = text

@@ -9,16 +9,16 @@ use crate::support::machine::Machine;
 use crate::support::{attempt, eventually, run};
 
 /// A minute after the node was stopped.
-const FROZEN_AT: &str = "2027-01-02T14:16:00Z";
+pub(super) const FROZEN_AT: &str = "2027-01-02T14:16:00Z";
 /// The update to version 2.
 const FIRST_UPDATE: &str = "ece2c66e";
 /// From before that update, its undo, and the update to version 3.
 const SNAPSHOTS: [&str; 3] = ["b1460d9c", "c83dce6d", "5bb9d286"];
 
 /// Gives the machine a clock that shows the time of the updates, because their snapshots expire after 30 days.
-pub(super) fn turn_back_clock(machine: &Machine) -> Clock {
+pub(super) fn turn_back_clock(machine: &Machine, time: &str) -> Clock {
     let clock = Clock::new();
-    clock.set_offset(Timestamp::now().duration_until(FROZEN_AT.parse().unwrap()));
+    clock.set_offset(Timestamp::now().duration_until(time.parse().unwrap()));
     let library = clock.library();
     machine.shell(&format!("echo {} >/etc/ld.so.preload", library.display()));
     clock

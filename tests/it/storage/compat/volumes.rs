@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use super::node::{assert_no_alarm, kubectl, sampan, start, unpack, volume_command};
-use super::{compose, history, updates};
+use super::{apps, compose, history, updates};
+use crate::support::clock::Clock;
 use crate::support::cluster::IMAGE;
 use crate::support::machine::Machine;
 use crate::support::{Scratch, attempt, eventually, image, long, run};
@@ -22,8 +23,26 @@ struct Release {
     has_deleted_claim: bool,
     /// Whether the cluster has the Compose project and the uptime history.
     has_project: bool,
-    /// Whether it has the Deployment `diary`, with updates to undo.
-    has_updates: bool,
+    updates: Updates,
+}
+
+/// What a release has to undo.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Updates {
+    None,
+    /// See [`updates`].
+    OfDeployment,
+    /// See [`apps`].
+    OfApps,
+}
+
+fn turn_back_clock(machine: &Machine, release: &Release) -> Option<Clock> {
+    let time = match release.updates {
+        Updates::None => return None,
+        Updates::OfDeployment => updates::FROZEN_AT,
+        Updates::OfApps => apps::FROZEN_AT,
+    };
+    Some(updates::turn_back_clock(machine, time))
 }
 
 fn machine_with_repository(release: &Release) -> Machine {
@@ -66,7 +85,7 @@ fn a_node_and_its_repository_bring_back_the_volume() {
         snapshot: "9f48f7a4",
         has_deleted_claim: false,
         has_project: false,
-        has_updates: false,
+        updates: Updates::None,
     });
 }
 
@@ -78,7 +97,7 @@ fn a_branch_keeps_its_project_its_history_and_a_deleted_claim() {
         snapshot: "9ac0a336",
         has_deleted_claim: true,
         has_project: true,
-        has_updates: false,
+        updates: Updates::None,
     });
     // Its trash and its receipts have the formats of 0.4.0, and its snapshots lack numbers like those of 0.2.0.
     if long() {
@@ -88,7 +107,7 @@ fn a_branch_keeps_its_project_its_history_and_a_deleted_claim() {
             snapshot: "8119f140",
             has_deleted_claim: true,
             has_project: false,
-            has_updates: false,
+            updates: Updates::None,
         });
     }
 }
@@ -101,7 +120,19 @@ fn the_updates_of_a_release_can_be_undone() {
         snapshot: "c193f8a9",
         has_deleted_claim: true,
         has_project: false,
-        has_updates: true,
+        updates: Updates::OfDeployment,
+    });
+}
+
+#[test]
+fn an_update_an_undo_and_an_interrupted_undo_are_continued() {
+    open(&Release {
+        version: "0.6.0",
+        data_dir: "/var/lib/sampan-held",
+        snapshot: "137cf310",
+        has_deleted_claim: true,
+        has_project: false,
+        updates: Updates::OfApps,
     });
 }
 
@@ -122,12 +153,13 @@ fn the_node_resumes_and_restores_a_snapshot(release: &Release, image: &Path) {
     if release.has_project {
         compose::unpack_project(&machine);
     }
-    let _clock = release
-        .has_updates
-        .then(|| updates::turn_back_clock(&machine));
+    let _clock = turn_back_clock(&machine, release);
     let _server = start(&machine, image);
     assert_pod_sees(&machine, "after");
-    if release.has_updates {
+    if release.updates == Updates::OfApps {
+        apps::the_interrupted_undo_is_finished(&machine);
+    }
+    if release.updates != Updates::None {
         updates::the_replaced_data_can_be_removed(&machine);
     }
     if release.has_project {
@@ -140,8 +172,10 @@ fn the_node_resumes_and_restores_a_snapshot(release: &Release, image: &Path) {
     if release.has_project {
         history::is_continued(&machine);
     }
-    if release.has_updates {
-        updates::can_be_undone(&machine);
+    match release.updates {
+        Updates::None => {}
+        Updates::OfDeployment => updates::can_be_undone(&machine),
+        Updates::OfApps => apps::can_be_undone_and_redone(&machine),
     }
 
     restore_volume(&machine, &format!("files --snapshot={}", release.snapshot));
@@ -154,10 +188,18 @@ fn the_node_resumes_and_restores_a_snapshot(release: &Release, image: &Path) {
 /// In a repository with a branch, the note of the original's snapshots is `original`.
 fn the_repository_alone_restores_everything(release: &Release, image: &Path) {
     let machine = machine_with_repository(release);
+    let has_apps = release.updates == Updates::OfApps;
+    let _clock = has_apps.then(|| turn_back_clock(&machine, release));
     let restore = format!("restore --no-start --from={REPOSITORY}");
     run(sampan(&machine, &restore).env("RESTIC_PASSWORD", PASSWORD));
+    if has_apps {
+        apps::unpack_images(&machine);
+    }
     let _server = start(&machine, image);
     assert_pod_sees(&machine, "before");
+    if has_apps {
+        apps::can_be_undone_from_the_repository(&machine);
+    }
     if release.has_project {
         compose::the_volume_and_the_bind_mount_return(&machine);
     }

@@ -2,6 +2,7 @@
 
 mod accidents;
 mod databases;
+mod disks;
 mod failures;
 mod history;
 mod home;

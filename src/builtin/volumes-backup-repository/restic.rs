@@ -276,6 +276,7 @@ impl Restic {
                 .iter()
                 .filter_map(|name| Some((name, std::env::var_os(name)?))),
         );
+        command.envs(sampan_host::memory::go_environment());
         command.envs(&repository.variables);
         let mut authorities = repository.ca.clone();
         if let Some(source) = call.source {

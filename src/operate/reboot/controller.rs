@@ -23,7 +23,7 @@ use super::command::Request;
 use super::steps::{MOVING, POLL_INTERVAL, Timers};
 use super::{host, order};
 
-const RESTORED: &str = "the cluster was restored";
+pub(super) const RESTORED: &str = "the cluster was restored";
 const WINDOW_RETRY: Duration = Duration::from_mins(1);
 
 /// What other components of the server know.

@@ -37,6 +37,10 @@ fn warning(plan: &RebootPlan, node: &str) -> Option<String> {
         .into_iter()
         .find_map(|(failure, advice)| {
             let failure = failure.filter(|failure| failure.node == node)?;
+            // A restore turns the window off although no reboot has failed.
+            if failure.cause == super::controller::RESTORED {
+                return Some(format!("{}. {advice}", failure.cause));
+            }
             Some(format!("{failure}. {advice}"))
         })
         .or_else(|| timeout_warning(plan, node))
@@ -166,6 +170,17 @@ mod tests {
             plan.run = Some(Default::default());
             assert_eq!(warning(&plan, "pi"), None);
         }
+    }
+
+    #[test]
+    fn a_restore_turns_the_window_off_and_blames_no_reboot() {
+        let failure = json!({"node": "pi", "cause": "the cluster was restored"});
+        let plan = json!({"metadata": {}, "window": {"day": "sun", "failure": failure}});
+        let text = warning(&serde_json::from_value(plan).unwrap(), "pi").unwrap();
+        assert!(
+            text.starts_with("the cluster was restored. The weekly window is off"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub(crate) fn updates_router(updates: coordinator::Coordinator) -> axum::Router 
             .await
             .inspect_err(|error| tracing::warn!(%error, "cannot find the other volumes of an app"));
         is_concerned
-            .map(|answer| answer.to_string())
+            .map(|answer| serde_json::json!(answer).to_string())
             .map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
     };
     axum::Router::new().route(coordinator::PATH, axum::routing::post(serve))

@@ -75,8 +75,8 @@ mod node {
 
 /// Installation, upgrade and migration, and the commands and messages that explain a cluster.
 mod operate {
-    pub mod changed;
     pub mod accounts;
+    pub mod changed;
     pub mod check;
     pub mod custom_ca;
     pub mod dashboard;

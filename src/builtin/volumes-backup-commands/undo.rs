@@ -19,13 +19,15 @@ use sampan_client::ObjectKey;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Source;
 use sampan_volumes_backup_core::update::record::Update;
-use sampan_volumes_backup_core::update::undo::{UndoPlan, UndoSubject};
+use sampan_volumes_backup_core::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
 
 use crate::hold::Hold;
 use crate::{Operator, RestoredVolume};
 use decision::Decision;
 
 pub use request::UndoRequest;
+
+const END_HOLD: &str = "Another command has stopped these Pods, and has replaced no data. It was interrupted, or still runs. End it?";
 
 /// An undo that the owner has agreed to, now or before an interruption.
 pub struct ConfirmedUndo {
@@ -56,8 +58,10 @@ impl Operator {
         let decided = decision::decide(request, &facts);
         let Ok(Decision::Undo { plan, warnings }) = decided else {
             // No later run would end the hold of an interrupted one.
-            self.take_over(&mut hold).await?;
-            self.abandon_hold().await;
+            if hold.exists() && self.ask(END_HOLD.to_owned()).await.is_ok() {
+                self.take_over(&mut hold).await?;
+                self.abandon_hold().await;
+            }
             if let Decision::UndoneAlready { notes, unsaved } =
                 decided.context("nothing was changed")?
             {
@@ -109,7 +113,9 @@ impl Operator {
         }
         Ok(ConfirmedUndo {
             is_resumed: true,
-            precedes_request: !plan.serves(&request.choice),
+            // The present request may be of more volumes. Planning it again names those.
+            precedes_request: !plan.serves(&request.choice)
+                || (request.choice == UpdateChoice::Last && !plan.left_out.is_empty()),
             summary,
             plan,
             hold,

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use sampan_client::{Client, Error, Recorder, Waiter};
 use sampan_data_dir::NEW_BRANCH_FILE;
 use sampan_util::disk;
-use sampan_volumes_backup_core::task::{self, Action, Report};
-use sampan_volumes_backup_core::update::client::{self, ClientStart, StartNotice};
+use sampan_volumes_backup_core::task::{self, Action, Outcome, Report};
+use sampan_volumes_backup_core::update::client::{self, ClientStart, StartNotice, StartResponse};
 use sampan_volumes_backup_core::update::{max_pause, restored, warn_unprotected};
 use sampan_volumes_backup_core::{Volume, names, workloads};
 use sampan_volumes_backup_repository::NAMESPACE;
@@ -22,11 +22,13 @@ use sampan_volumes_backup_repository::config::Config;
 pub const PATH: &str = "/sampan/v1/updates";
 /// Shorter than the API server's limit for a request.
 const MAX_WAIT_SECONDS: u32 = 55;
+/// Shorter than a node waits for the response.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Allowed for a task to reach its node.
 const TASK_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
-enum CopyError {
+enum TaskError {
     #[error(transparent)]
     Api(#[from] Error),
     #[error("node {0} is not ready")]
@@ -47,10 +49,21 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// `node` is the authenticated caller. A volume that gets no snapshot has a Warning on its claim.
-    pub async fn before_start(&self, node: &str, notice: StartNotice) -> Result<bool, Error> {
+    pub async fn before_start(
+        &self,
+        node: &str,
+        notice: StartNotice,
+    ) -> Result<StartResponse, Error> {
         if notice.left_behind.is_some() {
-            return self.must_wait(node, &notice).await;
+            return self.judge_earlier_image(node, &notice).await;
         }
+        Ok(StartResponse::Waits(
+            self.copy_other_volumes(node, notice).await?,
+        ))
+    }
+
+    /// Returns whether the start concerns any.
+    async fn copy_other_volumes(&self, node: &str, notice: StartNotice) -> Result<bool, Error> {
         let wait = Duration::from_secs(notice.wait_seconds.min(MAX_WAIT_SECONDS).into());
         let not_after = Timestamp::now() + wait;
         if Config::load(&self.client).await?.policy().is_none() {
@@ -113,23 +126,75 @@ impl Coordinator {
         Ok(true)
     }
 
-    async fn must_wait(&self, node: &str, notice: &StartNotice) -> Result<bool, Error> {
-        // The restored workloads are recorded before this file goes.
-        if !matches!(
+    async fn judge_earlier_image(
+        &self,
+        node: &str,
+        notice: &StartNotice,
+    ) -> Result<StartResponse, Error> {
+        // The restored workloads are recorded before this file goes. Until then, all count as unchanged.
+        let is_just_restored = !matches!(
             disk::exists(&self.server_dir.join(NEW_BRANCH_FILE)),
             Ok(false)
-        ) {
-            return Ok(true);
-        }
+        );
         let recorded = self
             .client
             .get_opt::<ConfigMap>(Some(NAMESPACE), restored::CONFIG_MAP)
             .await?;
-        let Some(generations) = recorded.and_then(|recorded| recorded.data) else {
-            return Ok(false);
-        };
+        if recorded.is_none() && !is_just_restored {
+            return Ok(StartResponse::Waits(false));
+        }
         let objects = workloads::list(&self.client, &notice.namespace).await?;
-        Ok(restored::must_wait(notice, node, &objects, &generations))
+        let generations = match recorded.and_then(|recorded| recorded.data) {
+            Some(generations) if !is_just_restored => generations,
+            _ => restored::generations(&objects),
+        };
+        let must_wait = restored::must_wait(notice, node, &objects, &generations);
+        if !must_wait
+            || notice
+                .left_behind
+                .iter()
+                .all(|container| !container.is_client)
+        {
+            return Ok(StartResponse::Waits(must_wait));
+        }
+
+        let mut volumes = Volume::list(&self.client).await?;
+        volumes.retain(|volume| {
+            volume.claim.namespace == notice.namespace && max_pause(volume).is_some()
+        });
+        let claims = Vec::from_iter(volumes.iter().map(|volume| volume.claim.name.as_str()));
+        let Some((start, claims)) = restored::as_client(notice, node, &objects, &claims) else {
+            return Ok(StartResponse::Waits(false));
+        };
+        for volume in volumes
+            .iter()
+            .filter(|volume| claims.contains(volume.claim.name.as_str()))
+        {
+            let claim = volume.claim.name.clone();
+            let action = Action::ListUpdates {
+                volume: volume.name.clone(),
+            };
+            // On a node that is down, the app's data is out of this Pod's reach too. A task, so that its own is removed in any case.
+            let query = self
+                .clone()
+                .run_within(QUERY_TIMEOUT, volume.node.clone(), action);
+            let record = match sampan_util::task::spawn("image-record", query).await {
+                Ok(Some(Err(TaskError::NotReady(_) | TaskError::OlderNode(_)))) => continue,
+                _ if volume.awaits_recovery() && volume.status().error.is_none() => {
+                    return Ok(StartResponse::Restoring { restoring: claim });
+                }
+                Ok(Some(Ok(outcome))) => outcome.history.unwrap_or_default(),
+                Ok(Some(Err(TaskError::Failed(_)))) => continue,
+                _ => return Ok(StartResponse::Restoring { restoring: claim }),
+            };
+            if let Some(successor) = record.successor_of(&start) {
+                return Ok(StartResponse::NewerData {
+                    claim,
+                    successor: successor.clone(),
+                });
+            }
+        }
+        Ok(StartResponse::Waits(false))
     }
 
     async fn copy_on(self, node: String, volumes: Vec<Volume>, start: ClientStart, wait: Duration) {
@@ -137,17 +202,8 @@ impl Coordinator {
             volumes: names(&volumes),
             start,
         };
-        let mut posted = Vec::new();
-        let copied = tokio::time::timeout(wait, self.run(&node, action, &mut posted)).await;
-        for id in posted {
-            // This cancels a copy that would end after the image has started.
-            if let Err(error) = task::remove(&self.client, &node, &id).await {
-                tracing::warn!(%error, node, "cannot remove a volume task");
-            }
-        }
-
         // The node warns of the copies that it could not take.
-        let Err(failure) = copied.unwrap_or(Err(CopyError::TooSlow)) else {
+        let Err(failure) = self.clone().run_within(wait, node, action).await else {
             return;
         };
         let recorder = Recorder::new(self.client, "volume-backup", "");
@@ -160,13 +216,30 @@ impl Coordinator {
         }
     }
 
+    async fn run_within(
+        self,
+        limit: Duration,
+        node: String,
+        action: Action,
+    ) -> Result<Outcome, TaskError> {
+        let mut posted = Vec::new();
+        let ended = tokio::time::timeout(limit, self.run(&node, action, &mut posted)).await;
+        for id in posted {
+            // This cancels a copy that would end after the image has started.
+            if let Err(error) = task::remove(&self.client, &node, &id).await {
+                tracing::warn!(%error, node, "cannot remove a volume task");
+            }
+        }
+        ended.unwrap_or(Err(TaskError::TooSlow))
+    }
+
     /// Returns when the node has ended the task. `posted` gets the IDs of the tasks that have to be removed.
     async fn run(
         &self,
         name: &str,
         action: Action,
         posted: &mut Vec<String>,
-    ) -> Result<(), CopyError> {
+    ) -> Result<Outcome, TaskError> {
         let mut changes = Waiter::of::<Node>(&self.client, None, Some(name));
         self.ready_node(name).await?;
         // A node reports on all tasks that it understands at once, so the response to a later one shows whether it does.
@@ -183,19 +256,20 @@ impl Coordinator {
                     }),
                     _,
                 ] => {
-                    return outcome
-                        .error
-                        .map_or(Ok(()), |error| Err(CopyError::Failed(error)));
+                    return match outcome.error {
+                        Some(error) => Err(TaskError::Failed(error)),
+                        None => Ok(outcome),
+                    };
                 }
-                [None, Some(_)] => return Err(CopyError::OlderNode(name.to_owned())),
+                [None, Some(_)] => return Err(TaskError::OlderNode(name.to_owned())),
                 _ => changes.wait().await,
             }
         }
     }
 
-    async fn ready_node(&self, name: &str) -> Result<Node, CopyError> {
+    async fn ready_node(&self, name: &str) -> Result<Node, TaskError> {
         let node = self.client.get_opt::<Node>(None, name).await?;
         node.filter(sampan_client::nodes::is_ready)
-            .ok_or_else(|| CopyError::NotReady(name.to_owned()))
+            .ok_or_else(|| TaskError::NotReady(name.to_owned()))
     }
 }

@@ -133,13 +133,19 @@ impl Snapshot {
             record.updates.clear();
             return Some(record);
         }
-        // An undo is followed by a snapshot of its own.
-        let is_later = |update: &&Update| {
-            update.time >= self.time && record.updates.iter().all(|known| known.id != update.id)
-        };
-        let later = self.uploaded_updates.iter().filter(is_later);
-        let later = later.take_while(|update| update.kind != UpdateKind::PendingUndo);
-        record.later = later.take(MAX_LATER_UPDATES).cloned().collect();
+        // A date can only rule one out, such as that of a withdrawn update. An undo is followed by a snapshot of its own.
+        let mut last = record.last_id_before("").to_owned();
+        while record.later.len() < MAX_LATER_UPDATES
+            && let Some(next) = self
+                .uploaded_updates
+                .iter()
+                .rfind(|update| update.follows.as_ref() == Some(&last))
+            && next.time >= self.time
+            && next.kind != UpdateKind::PendingUndo
+        {
+            last.clone_from(&next.id);
+            record.later.push(next.clone());
+        }
         Some(record)
     }
 

@@ -10,12 +10,12 @@ use anyhow::Context as _;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use sampan_client::{Lister, ObjectKey, pod};
-use sampan_kubelet::updates::{ContainerImage, ImageUse, NewerData, RunKind, UpdateHook};
+use sampan_kubelet::updates::{ContainerImage, DeferredStart, ImageUse, UpdateHook};
 use sampan_types::app::workload_of;
 use sampan_types::backup::UNPROTECTED;
 use sampan_volumes::claims_in_use;
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::update::client::{LeftBehind, Notify, StartNotice};
+use sampan_volumes_backup_core::update::client::Notify;
 use sampan_volumes_backup_core::update::gate::ContainerStart;
 use sampan_volumes_backup_core::update::max_pause;
 use sampan_volumes_backup_core::update::record::Update;
@@ -26,7 +26,6 @@ use tokio::time::{timeout, timeout_at};
 use crate::local_copy::Upload;
 use crate::unprotected::UnprotectedUpdate;
 use crate::update::{COPY_TIMEOUT, UpdateGuard, last_copy, lock_namespace};
-use crate::update_client::QUESTION_TIMEOUT;
 
 /// How long a new image waits at most for its copy.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,7 +34,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const TURNED_OFF: &str = "snapshots before updates were off; see `sampan backup setup --help`";
 
 /// A claim with its directory.
-type MountedClaim = (ObjectKey, PathBuf);
+pub(crate) type MountedClaim = (ObjectKey, PathBuf);
 
 /// What the kubelet asks before it starts a container.
 pub struct UpdateGate {
@@ -78,12 +77,23 @@ impl UpdateGate {
             image_use.container
         );
         tracing::warn!("{message}");
+        for (claim, _) in &image_use.claims {
+            let claim = ObjectKey::new(pod::namespace(&image_use.pod), claim);
+            let (guard, report) = (
+                self.guard.clone(),
+                UnprotectedUpdate::new(&claim, message.clone()),
+            );
+            // The disk that hangs may be the one for this report.
+            sampan_util::task::spawn("update-warning", async move {
+                guard.report(report.unless_off()).await
+            });
+        }
         self.guard
             .recorder()
             .warning(&*image_use.pod, UNPROTECTED, message);
     }
 
-    async fn pass(&self, image_use: &ImageUse) -> anyhow::Result<Result<(), NewerData>> {
+    async fn pass(&self, image_use: &ImageUse) -> anyhow::Result<Result<(), DeferredStart>> {
         let deadline = Instant::now() + COPY_TIMEOUT;
         let start = ContainerStart {
             key: format!("{}/{}", owner_of(&image_use.pod), image_use.container),
@@ -97,8 +107,11 @@ impl UpdateGate {
             claims.map(|(name, path)| (ObjectKey::new(namespace, name), path.clone())),
         );
 
-        if let Some(newer) = self.newer_data(image_use, &start, &claims).await? {
-            return Ok(Err(newer));
+        if let Some(deferred) = self
+            .defer_if_left_behind(image_use, &start, &claims)
+            .await?
+        {
+            return Ok(Err(deferred));
         }
         self.detect_retry(image_use, &start, &claims).await?;
         let is_update = self.cover_own(&start, claims, deadline).await?;
@@ -106,67 +119,6 @@ impl UpdateGate {
             .cover_app(&self.notify, image_use, &start, is_update, deadline)
             .await?;
         Ok(Ok(()))
-    }
-
-    /// Asks a server about an image that the data has left behind, because only that can tell a restore from a rollback.
-    async fn newer_data(
-        &self,
-        image_use: &ImageUse,
-        start: &ContainerStart,
-        claims: &[MountedClaim],
-    ) -> anyhow::Result<Option<NewerData>> {
-        for (claim, path) in claims.iter().filter(|_| start.run != RunKind::Adopted) {
-            let own = start.clone();
-            let found = self.guard.edit(claim, path, move |record| {
-                Some((
-                    record.successor_of(&own)?.clone(),
-                    record.waiting.contains(&own.pod),
-                ))
-            });
-            let Some((successor, has_waited)) = found.await? else {
-                continue;
-            };
-            // It has run in this Pod before, beside the newer one.
-            if start.run == RunKind::Restart && !has_waited {
-                continue;
-            }
-
-            let notice = StartNotice {
-                namespace: claim.namespace.clone(),
-                pod: pod::name(&image_use.pod).to_owned(),
-                image: start.image.clone(),
-                left_behind: Some(LeftBehind {
-                    container: image_use.container.clone(),
-                    has_waited,
-                }),
-                ..StartNotice::default()
-            };
-            let is_restored = match timeout(QUESTION_TIMEOUT, (self.notify)(notice)).await {
-                Ok(Ok(false)) => return Ok(None),
-                // A server before 0.6.0 takes no notices.
-                Ok(Err(error))
-                    if error
-                        .status()
-                        .is_some_and(|status| matches!(status.code, 403 | 404)) =>
-                {
-                    return Ok(None);
-                }
-                response => matches!(response, Ok(Ok(true))),
-            };
-            if is_restored {
-                let pod = start.pod.clone();
-                self.guard
-                    .edit(claim, path, move |record| record.note_waiting(pod))
-                    .await?;
-            }
-            return Ok(Some(NewerData {
-                claim: claim.name.clone(),
-                image: start.image.clone(),
-                successor,
-                is_restored,
-            }));
-        }
-        Ok(None)
     }
 
     /// Copies the Pod's own volumes if this start begins an update, and returns whether it does.

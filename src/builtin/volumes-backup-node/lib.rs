@@ -11,6 +11,7 @@ pub mod fetch;
 pub mod freezer;
 mod gate;
 mod import;
+mod left_behind;
 pub mod local_copy;
 mod lookup;
 pub mod position;

@@ -88,7 +88,8 @@ impl TaskRun<'_> {
         }
 
         let restic = self.restic().await?;
-        let captured = blocking(move || recover(&restic, &volume, at, may_be_empty));
+        let agent_dir = self.worker.settings.agent_dir();
+        let captured = blocking(move || recover(&restic, &agent_dir, &volume, at, may_be_empty));
         Ok(Outcome {
             captured: captured.await?,
             ..Outcome::default()
@@ -169,6 +170,7 @@ impl TaskRun<'_> {
 /// Restores a missing directory. Returns the snapshot that it got, if any.
 fn recover(
     restic: &Restic,
+    agent_dir: &Path,
     volume: &Volume,
     at: Option<Timestamp>,
     may_be_empty: bool,
@@ -202,6 +204,14 @@ fn recover(
 
     let directory = Directory::new(&volume.name, &volume.path);
     directory.fetch(restic, &snapshot, &Extent::default())?;
+    // First, because after a power cut the next attempt takes a directory that exists as it is.
+    crate::record_file::exchange(
+        agent_dir,
+        &volume.claim,
+        &volume.path,
+        snapshot.record_for(&volume.name),
+        None,
+    )?;
     directory.install(&snapshot.id, &volume.node)?;
     Ok(vec![task::Captured {
         snapshot,

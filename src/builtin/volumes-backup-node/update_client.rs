@@ -11,7 +11,7 @@ use sampan_kubelet::updates::{ImageUse, RunKind};
 use sampan_types::app::is_of_instance;
 use sampan_types::backup::UNPROTECTED;
 use sampan_volumes_backup_core::task::Outcome;
-use sampan_volumes_backup_core::update::client::{ClientStart, Notify, StartNotice};
+use sampan_volumes_backup_core::update::client::{ClientStart, Notify, StartNotice, StartResponse};
 use sampan_volumes_backup_core::update::gate::ContainerStart;
 use sampan_volumes_backup_core::update::record::Update;
 use sampan_volumes_backup_core::update::workload::Images;
@@ -85,9 +85,9 @@ impl UpdateGuard {
                 .warning(&*image_use.pod, UNPROTECTED, message)
         };
         let is_confirmed = match timeout(QUESTION_TIMEOUT, notify(notice.clone())).await {
-            Ok(Ok(false)) => true,
-            Ok(Ok(true)) if Instant::now() >= deadline => false,
-            Ok(Ok(true)) => {
+            Ok(Ok(response)) if response != StartResponse::Waits(true) => true,
+            Ok(Ok(_)) if Instant::now() >= deadline => false,
+            Ok(Ok(_)) => {
                 notice.wait_seconds =
                     u32::try_from(deadline.saturating_duration_since(Instant::now()).as_secs())?
                         .max(1);

@@ -249,7 +249,7 @@ impl Membership {
                     }
                     ServerLocation::Remote(joined) => {
                         let body = serde_json::json!(notice).to_string().into();
-                        Ok(joined
+                        let response = joined
                             .kubelet
                             .raw(
                                 http::Method::POST,
@@ -257,8 +257,9 @@ impl Membership {
                                 "application/json",
                                 body,
                             )
-                            .await?
-                            == "true")
+                            .await?;
+                        serde_json::from_slice(response.as_ref())
+                            .map_err(|error| sampan_client::Error::Malformed(error.to_string()))
                     }
                 }
             })

@@ -155,12 +155,13 @@ impl StartSequence {
             container,
             &image.id,
             run,
+            self.runtime.latest(&container.name).is_none(),
         ))
         .await
-        .map_err(|newer| {
+        .map_err(|deferred| {
             let failure = ContainerStartError {
-                reason: sampan_types::backup::OLDER_THAN_DATA.to_owned(),
-                message: newer.to_string(),
+                reason: deferred.reason.to_owned(),
+                message: deferred.message,
             };
             self.failed(container, failure)
         })?;

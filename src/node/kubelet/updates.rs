@@ -18,17 +18,13 @@ const MAX_REFERENCE_BYTES: usize = 600;
 
 /// The container starts when the future ends. After an error, the kubelet asks again later.
 pub type UpdateHook =
-    Arc<dyn Fn(ImageUse) -> BoxFuture<'static, Result<(), NewerData>> + Send + Sync>;
+    Arc<dyn Fn(ImageUse) -> BoxFuture<'static, Result<(), DeferredStart>> + Send + Sync>;
 
-/// Why an image may not start yet: a newer one has written its data.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{successor} has written the data of claim {claim}, and {} the earlier image {image}", if *.is_restored { "the restored cluster still has" } else { "no server confirms the return to" })]
-pub struct NewerData {
-    pub claim: String,
-    pub image: ContainerImage,
-    pub successor: ContainerImage,
-    /// A server has said that the image comes from a restore of the cluster.
-    pub is_restored: bool,
+/// Why a container may not start yet, as its status shows it.
+#[derive(Debug, Clone)]
+pub struct DeferredStart {
+    pub reason: &'static str,
+    pub message: String,
 }
 
 /// One version of an image. What is unknown is empty.
@@ -108,8 +104,17 @@ pub struct ImageUse {
     pub container: String,
     pub image: ContainerImage,
     pub run: RunKind,
+    /// The runtime has no earlier run of it. The Pod of a restored cluster may count restarts all the same.
+    pub is_first_here: bool,
     /// The name and directory of each claim.
     pub claims: Vec<(String, PathBuf)>,
+}
+
+/// Whether the Pod's labels suggest an app with further workloads, whose volumes it may reach over the network.
+pub fn is_of_larger_app(pod: &Pod) -> bool {
+    let mut labels = pod.metadata.labels.iter();
+    sampan_types::app::is_of_instance(&pod.metadata)
+        || labels.any(|labels| labels.contains_key(sampan_types::keys::COMPOSE_PROJECT))
 }
 
 /// Calls the hook if the Pod can write to a claim on this node's disks, or perhaps to its app's database.
@@ -121,12 +126,12 @@ pub(crate) async fn report(
     container: &Container,
     image: &str,
     run: RunKind,
-) -> Result<(), NewerData> {
+    is_first_here: bool,
+) -> Result<(), DeferredStart> {
     let mut claims = writable_claims(pod, volumes);
     // CSI and NFS volumes are mounted there.
     claims.retain(|(_, path)| !path.starts_with(&context.dirs.pods));
-    let may_change_data = !claims.is_empty()
-        || (run == RunKind::First && sampan_types::app::is_of_instance(&pod.metadata));
+    let may_change_data = !claims.is_empty() || (is_first_here && is_of_larger_app(pod));
     let Some(hook) = context.update_hook.as_ref().filter(|_| may_change_data) else {
         return Ok(());
     };
@@ -142,6 +147,7 @@ pub(crate) async fn report(
         container: container.name.clone(),
         image,
         run,
+        is_first_here,
         claims,
     })
     .await
@@ -180,6 +186,7 @@ pub(crate) fn report_adopted(
                 &container,
                 &image,
                 RunKind::Adopted,
+                false,
             )
             .await;
         }

@@ -111,6 +111,7 @@ mod tests {
         };
         let mut copies = Copies {
             snapshots: vec![snapshot(CLUSTER, ""), snapshot("home/db", "pvc-db")],
+            cluster: "ours".to_owned(),
             ..Copies::default()
         };
         copies.unreadable.insert("0123abcd".to_owned(), origin);

@@ -18,10 +18,27 @@ use super::workload::{self, Images, has_claim, is_top};
 
 const MAX_PEERS: usize = 64;
 
-/// How a node reaches a server with a [`StartNotice`]. The response says whether the container has something to wait for.
+/// How a node reaches a server with a [`StartNotice`].
 pub type Notify = Arc<
-    dyn Fn(StartNotice) -> BoxFuture<'static, Result<bool, sampan_client::Error>> + Send + Sync,
+    dyn Fn(StartNotice) -> BoxFuture<'static, Result<StartResponse, sampan_client::Error>>
+        + Send
+        + Sync,
 >;
+
+/// A server's response to a [`StartNotice`]. Only one that asks about an image that was left behind gets more than a boolean.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum StartResponse {
+    /// Whether the container has something to wait for.
+    Waits(bool),
+    /// Another of the app's volumes has left the image behind.
+    NewerData {
+        claim: String,
+        successor: ContainerImage,
+    },
+    /// The data of this claim of the app is not back yet, and so neither is its record.
+    Restoring { restoring: String },
+}
 
 /// What a node tells a server before it starts a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -42,13 +59,15 @@ pub struct StartNotice {
     pub left_behind: Option<LeftBehind>,
 }
 
-/// A container whose image is one that its data has left behind.
+/// A container whose image may be one that its data has left behind.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct LeftBehind {
     pub container: String,
     /// A server has had this Pod wait before.
     pub has_waited: bool,
+    /// The Pod's own volumes show nothing, so the server has to look at the others of its app.
+    pub is_client: bool,
 }
 
 /// A new image in a workload that does not mount the volume.
@@ -63,7 +82,7 @@ pub struct ClientStart {
     /// The Pod's UID.
     pub pod: String,
     /// The old version has run until now, even if the volume's history ends with this image.
-    pub(crate) may_be_retry: bool,
+    pub may_be_retry: bool,
     /// Another container has the new version already, so it is too late for a copy.
     pub has_run: bool,
     /// When the Pod was created, for nodes before 0.7.0.
@@ -111,14 +130,8 @@ pub fn plan<'a>(
         .filter(|named| named.name == notice.image.name)?;
     let tops = || objects.iter().filter(|object| is_top(object));
     let own = tops().find(|object| workload_of(object) == name)?;
-    let app = App::of(own);
-
-    let is_others = |claim: &&str| {
-        !workload::writes_to_claim(own, claim)
-            && tops().any(|other| App::of(other) == app && workload::writes_to_claim(other, claim))
-    };
-    let claims = BTreeSet::from_iter(claims.iter().copied().filter(is_others));
-    if app.kind != AppKind::Instance || claims.is_empty() {
+    let claims = claims_of_others(own, objects, claims);
+    if App::of(own).kind != AppKind::Instance || claims.is_empty() {
         return None;
     }
 
@@ -174,6 +187,27 @@ pub fn plan<'a>(
         ..ClientStart::default()
     };
     Some((start, claims))
+}
+
+/// Those of `claims` to which a workload's app writes, but not the workload itself.
+pub(super) fn claims_of_others<'a>(
+    own: &Value,
+    objects: &[Value],
+    claims: &[&'a str],
+) -> BTreeSet<&'a str> {
+    let app = App::of(own);
+    let members = Vec::from_iter(
+        objects
+            .iter()
+            .filter(|object| is_top(object) && App::of(object) == app),
+    );
+    let is_others = |claim: &&str| {
+        !workload::writes_to_claim(own, claim)
+            && members
+                .iter()
+                .any(|other| workload::writes_to_claim(other, claim))
+    };
+    claims.iter().copied().filter(is_others).collect()
 }
 
 fn revision_of(pod: &Value) -> [&str; 2] {

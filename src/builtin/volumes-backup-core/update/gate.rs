@@ -102,7 +102,11 @@ impl ImageRecord {
             .get(&start.key)
             .filter(|present| !present.is_same(&start.image))?;
         let has_run = self.former.iter().any(|old| old.is_same(&start.image));
-        has_run.then_some(present)
+        // The data is then the older of the two.
+        let comes_later = self.later.iter().any(|update| {
+            update.changes_container(&start.key) && runs(&update.after, &start.key, &start.image)
+        });
+        (has_run && !comes_later).then_some(present)
     }
 
     /// The update of which this start is a part.

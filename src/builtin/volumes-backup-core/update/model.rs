@@ -68,7 +68,9 @@ struct World {
     backup: (Snapshot, Content),
     cluster_backup: Workload,
     restored: Generations,
-    /// The workload as the last restore has brought it back.
+    /// The versions that the owner has deployed since the volume's backup.
+    deployed: BTreeSet<u64>,
+    /// The workload as the last restore has brought it back, unless the owner had asked for its version on that data.
     as_restored: Option<Workload>,
     /// What an undo has to bring back. The planner never sees this.
     before_update: Option<(u64, Content)>,
@@ -104,6 +106,7 @@ impl World {
             backup: Default::default(),
             cluster_backup: workload,
             restored: Generations::new(),
+            deployed: BTreeSet::new(),
             as_restored: None,
             before_update: None,
             reached: BTreeSet::new(),
@@ -140,7 +143,7 @@ impl World {
             image: start.image.clone(),
             left_behind: Some(LeftBehind {
                 container: "app".into(),
-                has_waited: false,
+                ..LeftBehind::default()
             }),
             ..StartNotice::default()
         };
@@ -210,6 +213,7 @@ impl World {
     }
 
     fn deploy(&mut self, version: u64) -> Result<(), Violation> {
+        self.deployed.insert(version);
         self.workload = Workload {
             version,
             generation: self.workload.generation + 1,
@@ -218,6 +222,7 @@ impl World {
     }
 
     fn back_up(&mut self) {
+        self.deployed.clear();
         let snapshot = Snapshot {
             time: self.now,
             packed_record: self.record.pack(),
@@ -241,7 +246,8 @@ impl World {
             .retain(|id, _| self.uploaded.iter().any(|update| update.id == *id));
         self.workload = self.cluster_backup;
         self.restored = restored::generations(&self.objects());
-        self.as_restored = Some(self.workload);
+        self.as_restored =
+            Some(self.workload).filter(|workload| !self.deployed.contains(&workload.version));
         self.before_update = None;
         self.start()
     }

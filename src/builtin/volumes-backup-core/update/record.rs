@@ -43,9 +43,6 @@ pub struct ImageRecord {
     /// images start.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub later: Vec<Update>,
-    /// The UIDs of the last Pods that had to wait, because their image is older than the data.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub waiting: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +95,9 @@ pub struct Update {
     pub is_live: bool,
     #[serde(skip_serializing_if = "Attempt::is_first")]
     pub attempt: Attempt,
+    /// The ID of the update that the data had before it, which is empty for the first. Versions before 0.7 stored none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub follows: Option<String>,
     /// The UIDs of the further Pods whose starts are part of it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub joined: BTreeSet<String>,
@@ -131,6 +131,14 @@ impl Update {
 
     pub(crate) fn changes_container(&self, key: &str) -> bool {
         self.changes().any(|(changed, _)| changed == key)
+    }
+
+    /// The versions that it replaces on the same data. An undo exchanges the data too.
+    pub(super) fn left_behind(&self) -> impl Iterator<Item = &ContainerImage> {
+        let keeps_data = matches!(self.kind, UpdateKind::Update | UpdateKind::Rollback);
+        self.changes()
+            .filter(move |_| keeps_data)
+            .filter_map(|(key, _)| self.before.get(key))
     }
 
     /// Whether it gives any container this version.
@@ -232,13 +240,6 @@ impl ImageRecord {
         }
     }
 
-    pub fn note_waiting(&mut self, pod: String) {
-        if !self.waiting.contains(&pod) {
-            self.waiting.truncate(MAX_CONTAINERS);
-            self.waiting.insert(0, pod);
-        }
-    }
-
     pub(super) fn forget_one_off_runs_if_full(&mut self) {
         if self.images.len() >= MAX_CONTAINERS {
             self.images.retain(|key, _| !workload::runs_once(key));
@@ -257,12 +258,22 @@ impl ImageRecord {
         let mut update = Update {
             before,
             after,
+            follows: Some(self.last_id_before(&update.id).to_owned()),
             ..update.clone()
         };
         if update.kind == UpdateKind::Update {
             (update.kind, update.attempt) = self.classify(&update);
         }
         update
+    }
+
+    /// The ID of the last update that the data has had, apart from the one of this `id`. Empty if there is none.
+    pub(crate) fn last_id_before(&self, id: &str) -> &str {
+        let last = self
+            .updates
+            .iter()
+            .rfind(|update| update.id != id && update.kind != UpdateKind::PendingUndo);
+        last.map_or("", |update| &update.id)
     }
 
     fn classify(&self, update: &Update) -> (UpdateKind, Attempt) {
@@ -315,10 +326,7 @@ impl ImageRecord {
         if update.kind != UpdateKind::PendingUndo {
             self.images.clone_from(&update.after);
             self.later.clear();
-            for old in update
-                .changes()
-                .filter_map(|(key, _)| update.before.get(key))
-            {
+            for old in update.left_behind() {
                 self.former.retain(|known| !known.is_same(old));
                 self.former.insert(0, old.clone());
             }

@@ -12,11 +12,7 @@ impl ImageRecord {
     pub fn convert(&mut self, released: Self) {
         self.updates
             .retain(|own| released.updates.iter().all(|other| other.id != own.id));
-        let replaced = released.updates.iter().rev().flat_map(|update| {
-            update
-                .changes()
-                .filter_map(|(key, _)| update.before.get(key))
-        });
+        let replaced = released.updates.iter().rev().flat_map(Update::left_behind);
         self.former.splice(..0, replaced.cloned());
         self.updates.extend(released.updates);
         self.images = released.images;

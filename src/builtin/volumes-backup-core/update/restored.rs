@@ -2,14 +2,16 @@
 //!
 //! The restore of a cluster can bring back workloads that are older than their volumes. Nobody has asked for that rollback.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::json::Json as _;
-use sampan_types::app::workload_of;
+use sampan_kubelet::updates::RunKind;
+use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::keys;
 use serde_json::Value;
 
-use super::client::StartNotice;
+use super::client::{self, StartNotice};
+use super::gate::ContainerStart;
 use super::workload::{self, is_top};
 
 /// The name of the ConfigMap that has the [`Generations`].
@@ -22,11 +24,14 @@ fn generation_of(object: &Value) -> String {
     object.int("metadata.generation").to_string()
 }
 
-/// Of those of `objects` that have a claim.
+/// Of those of `objects` that have a claim, or whose app may have one.
 pub fn generations(objects: &[Value]) -> Generations {
+    let has_data =
+        |object: &&Value| workload::has_claim(object) || App::of(object).kind != AppKind::Workload;
     let own = objects
         .iter()
-        .filter(|object| is_top(object) && workload::has_claim(object));
+        .filter(|object| is_top(object))
+        .filter(has_data);
     own.map(|object| {
         (
             object.text("metadata.uid").to_owned(),
@@ -36,36 +41,65 @@ pub fn generations(objects: &[Value]) -> Generations {
     .collect()
 }
 
-/// Whether the container that the notice names as left behind has to wait. `objects` are the namespace's workloads and Pods.
+/// The Pod of a notice, and its workload. A node speaks only for its own Pods.
+fn subject_of<'a>(
+    notice: &StartNotice,
+    node: &str,
+    objects: &'a [Value],
+) -> Option<(&'a Value, &'a Value)> {
+    let is_its_pod = |object: &&Value| {
+        object["kind"] == "Pod" && object.name() == notice.pod && object["spec"]["nodeName"] == node
+    };
+    let pod = objects.iter().find(is_its_pod)?;
+    let own = objects
+        .iter()
+        .find(|object| is_top(object) && workload_of(object) == workload_of(pod));
+    Some((pod, own.unwrap_or(pod)))
+}
+
+/// Whether the container of the notice has to wait if its image was left behind. `objects` are the namespace's workloads and Pods.
 pub fn must_wait(
     notice: &StartNotice,
     node: &str,
     objects: &[Value],
     restored: &Generations,
 ) -> bool {
-    let is_its_pod = |object: &&Value| {
-        object["kind"] == "Pod" && object.name() == notice.pod && object["spec"]["nodeName"] == node
-    };
-    let Some((pod, left_behind)) = objects
-        .iter()
-        .find(is_its_pod)
-        .zip(notice.left_behind.as_ref())
+    let Some(((pod, own), left_behind)) =
+        subject_of(notice, node, objects).zip(notice.left_behind.as_ref())
     else {
         return false;
     };
-    let name = workload_of(pod);
-    let own = objects
-        .iter()
-        .find(|object| is_top(object) && workload_of(object) == name)
-        .unwrap_or(pod);
-
-    let named = workload::images([own]).remove(&format!("{name}/{}", left_behind.container));
-    if named.is_none_or(|named| named.name != notice.image.name) {
-        // The workload has moved on. If the owner did that to end the wait, its old Pod must not use the moment.
-        return left_behind.has_waited;
+    if own.annotation(keys::START_ON_NEWER_DATA) == Some(&notice.image.name) {
+        return false;
     }
-    let is_allowed = own.annotation(keys::START_ON_NEWER_DATA) == Some(&notice.image.name);
-    !is_allowed && restored.get(own.text("metadata.uid")) == Some(&generation_of(own))
+    // That includes the old Pod of a rolling update, in the middle of which the cluster was backed up.
+    let is_unchanged = restored.get(own.text("metadata.uid")) == Some(&generation_of(own));
+    // If the owner has set the newer image to end the wait, the old Pod must not use that moment.
+    let named =
+        workload::images([own]).remove(&format!("{}/{}", workload_of(pod), left_behind.container));
+    is_unchanged
+        || (left_behind.has_waited && named.is_none_or(|named| named.name != notice.image.name))
+}
+
+/// The start of a notice, and those of `claims` to which only the other workloads of its app write.
+pub fn as_client<'a>(
+    notice: &StartNotice,
+    node: &str,
+    objects: &[Value],
+    claims: &[&'a str],
+) -> Option<(ContainerStart, BTreeSet<&'a str>)> {
+    let (pod, own) = subject_of(notice, node, objects)?;
+    let start = ContainerStart {
+        key: format!(
+            "{}/{}",
+            workload_of(pod),
+            notice.left_behind.as_ref()?.container
+        ),
+        image: notice.image.clone(),
+        pod: pod.text("metadata.uid").to_owned(),
+        run: RunKind::First,
+    };
+    Some((start, client::claims_of_others(own, objects, claims)))
 }
 
 #[cfg(test)]
@@ -115,8 +149,14 @@ mod tests {
                 true,
             ),
             (
-                "the old Pod of a rolling update",
+                "a backup from within a rolling update",
                 objects("web:2", 4, ""),
+                false,
+                true,
+            ),
+            (
+                "the old Pod of a later rolling update",
+                objects("web:2", 7, ""),
                 false,
                 false,
             ),
@@ -127,6 +167,7 @@ mod tests {
                 left_behind: Some(LeftBehind {
                     container: "app".into(),
                     has_waited,
+                    is_client: false,
                 }),
                 ..StartNotice::default()
             };

@@ -460,6 +460,34 @@ fn a_rollback_in_steps_is_no_update() {
 }
 
 #[test]
+fn only_an_image_that_the_data_has_left_behind_has_a_successor() {
+    let successor = |history: &ImageRecord, version| {
+        let start = ContainerStart {
+            key: APP.into(),
+            image: image(version),
+            pod: String::new(),
+            run: Restart,
+        };
+        history.successor_of(&start).cloned()
+    };
+    let long = after(&Vec::from_iter(1..10));
+    assert_eq!(
+        [1, 9, 10].map(|version| successor(&long, version)),
+        [Some(image(9)), None, None]
+    );
+
+    let mut undone = after(&[1, 2]);
+    undone.push(undone.complete(&Update::pending_undo(app(1))));
+    undone.finish_undo();
+    assert_eq!(successor(&undone, 2), None);
+
+    let mut before_retry = after(&[1, 2, 1]);
+    assert_eq!(successor(&before_retry, 2), Some(image(1)));
+    before_retry.later.push(Update::new(app(1), app(2)));
+    assert_eq!(successor(&before_retry, 2), None);
+}
+
+#[test]
 fn a_wrong_clock_does_not_choose_among_volumes() {
     let mut behind = after(&[1, 2]);
     behind.updates[0].time += SignedDuration::from_hours(40 * 24);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::{claim, path_of, restic, sampan, set_up, succeed, wait_for_text};
+use super::{claim, exec, path_of, restic, sampan, set_up, succeed, wait_for_text};
 use crate::support::cluster::Cluster;
 use crate::support::{Scratch, eventually, image, run};
 
@@ -17,11 +17,29 @@ fn deploy(cluster: &Cluster, version: u8) {
         "terminationGracePeriodSeconds": 0,
         "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "notes"}}],
         "initContainers": [container("wait", 1, "touch /notes/waits; until [ -e /notes/go ]; do sleep 0.2; done; rm /notes/waits")],
-        "containers": [container("app", version, "cat /version >>/notes/versions; exec sleep 9999")],
+        "containers": [container("app", version, "cat /version >>/notes/versions; until rm /notes/crash; do sleep 0.2; done 2>/dev/null")],
     });
     let labels = json!({"app": "notes"});
     let spec = json!({"strategy": {"type": "Recreate"}, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
     cluster.server.apply(&json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "notes"}, "spec": spec}).to_string());
+}
+
+/// An app whose web server has no volume, beside a database that never changes.
+fn deploy_shop(cluster: &Cluster, version: u8) {
+    cluster.server.apply(&claim("tables").to_string());
+    for (name, version) in [("db", 1), ("web", version)] {
+        let container = json!({"name": name, "image": format!("sampan.test/notes:{version}"), "command": ["sleep", "9999"]});
+        let mut pod = json!({"nodeSelector": {"kubernetes.io/hostname": "b"}, "terminationGracePeriodSeconds": 0, "containers": [container]});
+        if name == "db" {
+            pod["volumes"] =
+                json!([{"name": "v", "persistentVolumeClaim": {"claimName": "tables"}}]);
+            pod["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/tables"}]);
+        }
+        let labels = json!({"app.kubernetes.io/instance": "shop", "app": name});
+        let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+        cluster.server.apply(&json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name, "labels": labels}, "spec": spec}).to_string());
+        cluster.kubectl(&format!("rollout status deployment/{name} --timeout=180s"));
+    }
 }
 
 fn wait_for_content(file: &Path, expected: &str) {
@@ -57,24 +75,34 @@ fn no_image_starts_unasked_on_the_data_of_another() {
     wait_for_content(&waits, "");
     fs::write(&go, "").unwrap();
     wait_for_content(&versions, "1");
+    // The restored Pod will count this restart, although it is new to its node.
+    fs::write(data.join("crash"), "").unwrap();
+    wait_for_content(&versions, "11");
 
     // A snapshot of another claim that only a newer version could read holds up nothing here.
     run(restic(&repository)
         .args(["backup", "--host=guest/data", "--tag=sampan,format=2"])
         .arg(&versions));
     succeed(&cluster.server, "volume backup notes");
+    deploy_shop(&cluster, 1);
+    succeed(&cluster.server, "volume backup tables");
     let backup = nas.path().join("cluster.tar.gz");
     succeed(
         &cluster.server,
         &format!("backup --output {}", backup.display()),
     );
 
+    deploy_shop(&cluster, 2);
+    eventually("the old Pod is gone", || {
+        let pods = cluster.kubectl("get pods -l app=web -o name");
+        (pods.lines().count() == 1).then_some(()).ok_or(pods)
+    });
     fs::remove_file(&go).unwrap();
     deploy(&cluster, 2);
     wait_for_content(&waits, "");
     cluster.server.terminate();
     fs::write(&go, "").unwrap();
-    wait_for_content(&versions, "12");
+    wait_for_content(&versions, "112");
 
     run(&mut sampan(&cluster.server, "uninstall --purge"));
     run(&mut sampan(
@@ -85,14 +113,24 @@ fn no_image_starts_unasked_on_the_data_of_another() {
     cluster.wait_ready();
     wait_for_text(
         "the owner is told",
-        "sampan.io/start-on-newer-data=sampan.test/notes:1",
+        "deployment/notes -n default sampan.io/start-on-newer-data=sampan.test/notes:1",
         || sampan(&cluster.server, "status"),
     );
-    assert_eq!(fs::read_to_string(&versions).unwrap(), "12");
+    assert_eq!(fs::read_to_string(&versions).unwrap(), "112");
+
+    wait_for_text(
+        "the web server waits too",
+        "has written the data of claim tables",
+        || sampan(&cluster.server, "status"),
+    );
+    cluster.kubectl("annotate deployment/web sampan.io/start-on-newer-data=sampan.test/notes:1");
+    eventually("it starts as it is", || {
+        exec(&cluster.server, "deployment/web", "grep 1 /version")
+    });
 
     // The agent has taken this copy without a server.
     succeed(&cluster.server, "app undo notes --yes");
-    wait_for_content(&versions, "11");
+    wait_for_content(&versions, "111");
     let snapshots =
         run(restic(&repository).args(["snapshots", "--json", "--no-lock", "--host=default/notes"]));
     assert!(snapshots.contains("\"record="), "{snapshots}");

@@ -174,6 +174,11 @@ struct Concurrent<T> {
 }
 
 impl<T> Handler<T> for Concurrent<T> {
+    /// One odd object must not stop the controller of all others.
+    fn fails_component(&self) -> bool {
+        false
+    }
+
     fn attempt(&mut self, key: T) -> Attempt<'_> {
         (self.handle)(key)
     }

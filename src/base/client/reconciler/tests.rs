@@ -129,3 +129,20 @@ async fn a_panic_is_retried_like_an_error_and_both_are_counted() {
     }
     assert!(text.contains("workqueue_retries_total{name=\"flaky\"} 2\n"));
 }
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "attempt 4")]
+async fn a_panic_that_keeps_coming_fails_the_component() {
+    struct Broken(u32);
+    impl Reconcile for Broken {
+        async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
+            self.0 += 1;
+            assert!(self.0 > 9, "attempt {}", self.0);
+            api.stop.trigger();
+            Ok(())
+        }
+    }
+
+    let api = Reconciler::new(FakeServer::new().client(), Shutdown::new());
+    api.run("broken", &mut Broken(0)).await;
+}

@@ -15,6 +15,9 @@ use crate::{Error, Queue};
 /// Conflicts and a server that is still starting pass within this many tries.
 const QUIET_FAILURES: u32 = 4;
 
+/// See [`Handler::fails_component`].
+const MAX_FAILURES_BEFORE_PANIC: u32 = 3;
+
 /// One reconcile, which returns the delay until the next. Boxed, or each of the many idle workers would hold the space for it.
 pub(crate) type Attempt<'a> = BoxFuture<'a, Result<Option<Duration>, Error>>;
 
@@ -25,6 +28,11 @@ pub(crate) trait Handler<T>: Send {
     /// How often in a row a key may fail before this error is logged as a warning.
     fn quiet_failures(&self, _error: &Error) -> u32 {
         QUIET_FAILURES
+    }
+
+    /// Whether a panic that keeps coming is passed on. The supervisor then reports the component, and an upgrade rolls back.
+    fn fails_component(&self) -> bool {
+        true
     }
 }
 
@@ -72,6 +80,11 @@ async fn reconcile<T: Clone + Eq + Hash>(
                 tracing::debug!(controller, %error, ?again, "retrying");
             }
             "error"
+        }
+        Err(panic)
+            if handler.fails_component() && queue.failures(key) >= MAX_FAILURES_BEFORE_PANIC =>
+        {
+            std::panic::resume_unwind(panic)
         }
         Err(_) => {
             let again = queue.add_rate_limited(key.clone());

@@ -214,12 +214,19 @@ impl Driver<'_> {
         let outdated = servers.iter().filter(|server| server.is_outdated);
         let outdated = Vec::from_iter(outdated.map(|server| server.name.as_str()));
         let rotating = furthest.filter(|(stage, _)| stage.phase != Phase::Done);
-        let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));
+        // A node that is to be locked out must not be able to prevent that.
+        let nodes = nodes.into_iter().filter(|node| {
+            node.metadata
+                .name
+                .iter()
+                .all(|name| !self.without.contains(name))
+        });
+        let nodes = Vec::from_iter(nodes.map(Arc::new));
         let lease = running::upgrade_lease(&client).await;
         let work = Work::CaRotation {
             rotating_server: Fact::Known(rotating.map(|(_, name)| name.clone())),
             outdated_servers: Fact::Known(&outdated),
-            is_upgrading_here: Fact::required(Upgrade::is_running(&self.settings.data_dir)),
+            is_upgrading_here: Fact::required(self.is_upgrading_here()),
             upgrading_server: Fact::required(
                 lease.map(|lease| running::upgrading_server(lease.as_ref())),
             ),
@@ -233,6 +240,17 @@ impl Driver<'_> {
         let generation = last.unwrap_or(0).saturating_add(1);
         let now = sampan_util::clock::plausible_now();
         Ok(Rotation::begin(&self.dir, generation, custom, now)?)
+    }
+
+    /// Between two machines, only the lock of its directory shows an `upgrade --cluster`.
+    fn is_upgrading_here(&self) -> anyhow::Result<bool> {
+        let rollout = self
+            .settings
+            .data_dir
+            .join(sampan_upgrade::attempt::DIRECTORY);
+        let is_rolling_out =
+            sampan_util::disk::optional(&rollout, sampan_lock::is_directory_locked(&rollout))?;
+        Ok(is_rolling_out == Some(true) || Upgrade::is_running(&self.settings.data_dir)?)
     }
 
     /// Returns when the next phase may begin.

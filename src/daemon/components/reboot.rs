@@ -10,6 +10,7 @@ use sampan_client::Client;
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
 use sampan_diagnose::problems::{CLUSTER_RULES, KUBE_SYSTEM_RULES, NODE_LEASE_RULES};
+use sampan_maintenance::fact::Fact;
 use sampan_maintenance::witness;
 use sampan_reboot::controller::{self, Server};
 
@@ -80,8 +81,10 @@ impl Server for ThisServer {
         problems::member_list(store).await.members
     }
 
-    async fn upgrading_witness(&self) -> Option<String> {
-        let own = self.host.plane.datastore.member()?;
+    async fn upgrading_witness(&self) -> Fact<Option<String>> {
+        let Some(own) = self.host.plane.datastore.member() else {
+            return Fact::Known(None);
+        };
         for member in own
             .store
             .members()
@@ -98,16 +101,19 @@ impl Server for ThisServer {
                 Ok(_) => {
                     upgrading.remove(&name);
                 }
+                Err(error) if member.is_responsive == Some(true) => {
+                    return Fact::Failed(error.to_string());
+                }
                 Err(_) => {}
             }
             if upgrading
                 .get(&name)
                 .is_some_and(|seen| seen.elapsed() < WITNESS_RESTART)
             {
-                return Some(name);
+                return Fact::Known(Some(name));
             }
         }
-        None
+        Fact::Known(None)
     }
 
     async fn etcd_voters(&self) -> Result<Vec<EtcdVoter>, sampan_store::Error> {

@@ -22,7 +22,8 @@ pub(super) struct Cluster {
     pub(super) nodes: Vec<Arc<Node>>,
     /// The nodes that back up or restore a volume.
     pub(super) busy_nodes: Vec<String>,
-    pub(super) upgrading_witness: Option<String>,
+    /// `None` if there is no witness to ask.
+    pub(super) upgrading_witness: Option<Fact<Option<String>>>,
     pub(super) namespaces: Vec<Namespace>,
     /// Without those that have finished.
     pub(super) pods: Vec<Pod>,
@@ -42,7 +43,7 @@ impl Cluster {
             rebooting: Fact::Known(None),
             nodes: Fact::Known(&self.nodes),
             busy_nodes: Fact::Known(&self.busy_nodes),
-            upgrading_witness: Fact::Known(self.upgrading_witness.clone()),
+            upgrading_witness: self.upgrading_witness.clone().unwrap_or(Fact::Known(None)),
             members: Fact::Known(&self.members),
         };
         may_start(work, name)

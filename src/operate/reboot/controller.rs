@@ -11,6 +11,7 @@ use sampan_client::{
 };
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::ha::store::EtcdVoter;
+use sampan_maintenance::fact::Fact;
 use sampan_types::reboot::window::{self, Window};
 use sampan_types::reboot::{CRD_NAME, Failure, RebootPlan, Run, Step};
 use sampan_types::replicated::ReplicatedVolume;
@@ -32,7 +33,7 @@ pub trait Server: Send + Sync {
 
     fn members(&self) -> impl Future<Output = Vec<MemberView>> + Send;
 
-    fn upgrading_witness(&self) -> impl Future<Output = Option<String>> + Send;
+    fn upgrading_witness(&self) -> impl Future<Output = Fact<Option<String>>> + Send;
     fn etcd_voters(
         &self,
     ) -> impl Future<Output = Result<Vec<EtcdVoter>, sampan_store::Error>> + Send;
@@ -160,7 +161,7 @@ impl<S: Server> Controller<S> {
             budgets: client.list(None, &all).await?,
             volumes: client.list(None, &all).await?,
             replicated: crd::list::<ReplicatedVolume>(client).await?,
-            upgrading_witness: self.server.upgrading_witness().await,
+            upgrading_witness: Some(self.server.upgrading_witness().await),
             members: self.server.members().await,
         })
     }

@@ -107,6 +107,9 @@ fn commits_edits_renames_deletions_and_new_files_are_changes() {
     // The default is the last commit, or the commits that the upstream branch lacks, or those that `main` lacks.
     shell("for group in api apps; do echo >>tests/it/$group/a.rs && git commit -am $group; done");
     assert_runs(&since(&[]), "apps", "api");
+    shell("echo >>tests/it/node/a.rs");
+    assert_runs(&since(&[]), "node", "api apps");
+    shell("git checkout tests/it/node/a.rs");
     shell("git branch --set-upstream-to=pushed");
     assert_runs(&since(&[]), "api apps", "node");
     shell(

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from database import Database, create_claim
 from flush import a_drain_waits_for_a_slow_disk, a_stuck_switchover_is_forced
-from machines import IMAGE, Cluster, get, say, shell, wait
+from machines import IMAGE, NEXT_IMAGE, Cluster, get, say, shell, wait
 
 
 def set_spec(database: Database, **spec: int | None) -> None:
@@ -227,6 +227,31 @@ def a_snapshot_is_restored(database: Database) -> None:
     database.given_up |= lost
 
 
+def an_update_is_undone(database: Database) -> None:
+    cluster = database.cluster
+    if not cluster.repository:
+        cluster.sampan(f"backup setup {cluster.serve_repository()}")
+    cluster.sampan(f"volume backup {database.name}")
+
+    def image() -> str:
+        statuses = get(f"pod {database.name}-0").get("status", {}).get("containerStatuses", [])
+        return "".join(status["image"] for status in statuses if status["ready"])
+
+    saved = set(database.commits())
+    shell(f"kubectl set image statefulset/{database.name} db={NEXT_IMAGE}")
+    wait("the new image runs", lambda: image() == NEXT_IMAGE, 2)
+    before = len(database.commits())
+    database.await_commits()
+    migrated = set(database.commits()[before:])
+
+    cluster.sampan(f"undo statefulset/{database.name} --yes")
+    wait("the old image runs", lambda: image() == IMAGE, 2)
+    lost = database.lost()
+    assert migrated <= lost and not lost & saved, (migrated, lost)
+    database.given_up |= lost
+    shell(f"kubectl set image statefulset/{database.name} db={IMAGE}")
+
+
 def a_revoked_primary_is_replaced_and_uninstalls(database: Database) -> None:
     cluster, (primary, standby), image = database.cluster, database.pair(), image_of(database)
     cluster.sampan(f"node revoke {primary.name}")
@@ -267,6 +292,7 @@ STEPS = [
     a_conversion_survives_a_loose_cable,
     a_deleted_claim_returns_from_the_trash,
     a_snapshot_is_restored,
+    an_update_is_undone,
     a_revoked_primary_is_replaced_and_uninstalls,
 ]
 

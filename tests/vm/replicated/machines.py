@@ -18,6 +18,7 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parents[2]
 IMAGE = "sampan.test/busybox:1"
+NEXT_IMAGE = "sampan.test/busybox:2"
 TIMEOUT_SECONDS = int(os.environ.get("SAMPAN_VM_TIMEOUT_SECONDS", 420))
 KERNEL_TROUBLE = re.compile(r"BUG:|Oops|Kernel panic|Split-Brain")
 # With Raft, two guests are servers too, and the one outside is their third vote.
@@ -72,6 +73,7 @@ class Guest:
     def make_disks(image: Path, binary: str) -> None:
         shell(f"""set -e; cp -a {image}/root root; cp {HERE}/guest root; mkdir -p bin root/var/lib/sampan/agent/images
             BUSYBOX=root/bin/busybox {REPOSITORY}/packaging/web-image.sh {IMAGE} >root/var/lib/sampan/agent/images/busybox.tar
+            BUSYBOX=root/bin/busybox {REPOSITORY}/packaging/web-image.sh {NEXT_IMAGE} >root/var/lib/sampan/agent/images/next.tar
             cp {shlex.quote(binary)} bin/sampan
             mke2fs -q -t ext4 -E lazy_itable_init=0 -d root root.disk 3G; mke2fs -q -t ext4 -d bin sampan.disk $(($(du -sm bin | cut -f1) + 200))M; rm -r root""")
 

@@ -313,7 +313,10 @@ impl Operator {
                 },
             )
             .await;
-        let outcome = outcome.unwrap_or_else(|error| Outcome::failed(format!("{error:#}")));
+        let mut outcome = outcome.unwrap_or_else(|error| Outcome::failed(format!("{error:#}")));
+        for captured in &mut outcome.captured {
+            captured.snapshot.packed_record = std::mem::take(&mut captured.record);
+        }
         record(&self.client, node, &names(volumes), &outcome).await?;
         outcome
             .error

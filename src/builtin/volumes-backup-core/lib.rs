@@ -254,6 +254,7 @@ pub fn status_after(volume: &Volume, outcome: &Outcome, now: Timestamp) -> Statu
             pause_millis,
             warning,
             newer_snapshot,
+            ..
         }) => Status {
             last_success: Some(snapshot.time),
             consistency: Some(snapshot.consistency),

@@ -320,6 +320,9 @@ pub struct Captured {
     #[serde(flatten)]
     pub snapshot: Snapshot,
     pub pause_millis: u64,
+    /// The snapshot's packed record, which a move passes on.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub record: String,
     /// Why the snapshot is live.
     pub warning: Option<String>,
     /// Set if the volume is behind its own backups.

@@ -377,8 +377,10 @@ impl Capture<'_> {
                 verify(stages)?;
             }
             let pause_millis = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
+            let snapshot = uploaded?;
             captured.push(Captured {
-                snapshot: uploaded?,
+                record: snapshot.packed_record.clone(),
+                snapshot,
                 pause_millis,
                 warning: live_because.clone(),
                 newer_snapshot: newer.clone(),

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use sampan_client::pod;
-use sampan_kubelet::updates::{ContainerImage, DeferredStart, ImageUse, is_of_larger_app};
+use sampan_kubelet::updates::{ContainerImage, DeferredStart, ImageUse, RunKind, is_of_larger_app};
 use sampan_types::backup::OLDER_THAN_DATA;
 use sampan_volumes_backup_core::update::client::{LeftBehind, StartNotice, StartResponse};
 use sampan_volumes_backup_core::update::gate::ContainerStart;
@@ -28,8 +28,7 @@ impl UpdateGate {
         start: &ContainerStart,
         claims: &[MountedClaim],
     ) -> anyhow::Result<Option<DeferredStart>> {
-        // Otherwise the image has run in this Pod before, beside the newer one.
-        if !image_use.is_first_here {
+        if start.run == RunKind::Adopted {
             return Ok(None);
         }
         let has_waited = WAITING.lock().contains(&start.pod);
@@ -48,6 +47,8 @@ impl UpdateGate {
                     Some(older_than_data(start, &claim.name, &successor))
                 }
                 None if has_waited => Some(older_than_data(start, &claim.name, &successor)),
+                // The old Pod of a rolling update must come back after a reboot.
+                None if !image_use.is_first_here => None,
                 None => Some(pending(format!(
                     "no server confirms the return from {successor} to {}",
                     start.image
@@ -64,7 +65,7 @@ impl UpdateGate {
         start: &ContainerStart,
         has_waited: bool,
     ) -> Option<DeferredStart> {
-        if !is_of_larger_app(&image_use.pod) {
+        if !image_use.is_first_here || !is_of_larger_app(&image_use.pod) {
             return None;
         }
         let deferred = match self.ask(image_use, has_waited, true).await {
@@ -135,7 +136,7 @@ fn older_than_data(
     DeferredStart {
         reason: OLDER_THAN_DATA,
         message: format!(
-            "{successor} has written the data of claim {claim}, but the restored cluster still has {}",
+            "{successor} has run on the data of claim {claim}, but the restored cluster still has {}",
             start.image
         ),
     }

@@ -90,9 +90,16 @@ async fn record_workloads(client: &Client) -> Result<(), sampan_client::Error> {
     };
     config.metadata.namespace = Some(NAMESPACE.to_owned());
     config.metadata.name = Some(restored::CONFIG_MAP.to_owned());
-    match client.create(&config).await {
-        Err(error) if error.is_already_exists() => client.update(&config).await.map(drop),
-        created => created.map(drop),
+    // The backup may be of a cluster that was restored itself.
+    match client
+        .get_opt::<ConfigMap>(Some(NAMESPACE), restored::CONFIG_MAP)
+        .await?
+    {
+        Some(earlier) => {
+            config.metadata.resource_version = earlier.metadata.resource_version;
+            client.update(&config).await.map(drop)
+        }
+        None => client.create(&config).await.map(drop),
     }
 }
 

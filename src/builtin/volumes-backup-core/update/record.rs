@@ -252,7 +252,9 @@ impl ImageRecord {
         if before.len() >= MAX_CONTAINERS {
             before.retain(|key, _| !workload::runs_once(key));
         }
-        merge(&mut before, &update.before);
+        if !self.is_ahead_of(update) {
+            merge(&mut before, &update.before);
+        }
         let mut after = before.clone();
         merge(&mut after, &update.after);
         let mut update = Update {
@@ -265,6 +267,23 @@ impl ImageRecord {
             (update.kind, update.attempt) = self.classify(&update);
         }
         update
+    }
+
+    /// Whether a command believes in images that the data has left behind, as after a restore of the cluster. The record may also
+    /// be ahead only because an earlier `up` did not finish: then its images have not started, or are those of this update.
+    fn is_ahead_of(&self, update: &Update) -> bool {
+        let is_after_undo = self
+            .updates
+            .last()
+            .is_some_and(|last| last.kind == UpdateKind::Undo);
+        update.before.iter().any(|(key, believed)| {
+            self.images.get(key).is_some_and(|present| {
+                !present.is_same(believed)
+                    && self.former.iter().any(|old| old.is_same(believed))
+                    && (is_after_undo
+                        || (!present.id.is_empty() && !runs(&update.after, key, present)))
+            })
+        })
     }
 
     /// The ID of the last update that the data has had, apart from the one of this `id`. Empty if there is none.

@@ -488,6 +488,23 @@ fn only_an_image_that_the_data_has_left_behind_has_a_successor() {
 }
 
 #[test]
+fn a_command_of_a_restored_cluster_does_not_pair_the_old_image_with_newer_data() {
+    let mut redone = after(&[1, 2]);
+    for version in [1, 2] {
+        redone.push(redone.complete(&Update::pending_undo(app(version))));
+        redone.finish_undo();
+    }
+    let redo = redone.updates[2].clone();
+    redone.push(redone.complete(&Update::new(app(1), app(2))));
+    assert_eq!(chosen(&redone, UpdateChoice::Last), redo);
+
+    assert_eq!(
+        after(&[1, 2]).complete(&Update::new(app(1), app(3))).before,
+        app(2)
+    );
+}
+
+#[test]
 fn a_wrong_clock_does_not_choose_among_volumes() {
     let mut behind = after(&[1, 2]);
     behind.updates[0].time += SignedDuration::from_hours(40 * 24);

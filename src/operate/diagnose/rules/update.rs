@@ -51,6 +51,8 @@ pub(super) fn older_than_data(_: &Reader<'_>, pod: &Value) -> Outcome {
     let image = containers.find(|container| container["name"] == status["name"]);
     let image = shell_word(image.map_or("", |container| container.text("image")));
 
+    // The items of a list have no kind.
+    let pod = &serde_json::json!({"kind": "Pod", "metadata": pod["metadata"]});
     let workload = format!(
         "{} -n {}",
         shell_word(&workload_of(pod).to_lowercase()),

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::json;
 
 use super::{claim, exec, path_of, restic, sampan, set_up, succeed, wait_for_text};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, IMAGE};
 use crate::support::{Scratch, eventually, image, run};
 
 /// Each start appends its version. The init container waits for the file `go`.
@@ -31,6 +31,11 @@ fn deploy_shop(cluster: &Cluster, version: u8) {
         let container = json!({"name": name, "image": format!("sampan.test/notes:{version}"), "command": ["sleep", "9999"]});
         let mut pod = json!({"nodeSelector": {"kubernetes.io/hostname": "b"}, "terminationGracePeriodSeconds": 0, "containers": [container]});
         if name == "db" {
+            // It prefers `b`, and can follow its volume.
+            let preferred = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["b"]}]});
+            pod["affinity"] = json!({"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": preferred}]}});
+            pod["nodeSelector"] = json!({});
+            pod["containers"][0]["image"] = IMAGE.into();
             pod["volumes"] =
                 json!([{"name": "v", "persistentVolumeClaim": {"claimName": "tables"}}]);
             pod["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/tables"}]);
@@ -86,6 +91,9 @@ fn no_image_starts_unasked_on_the_data_of_another() {
     succeed(&cluster.server, "volume backup notes");
     deploy_shop(&cluster, 1);
     succeed(&cluster.server, "volume backup tables");
+    // As if this cluster had been restored before.
+    cluster
+        .kubectl("create configmap sampan-restored-workloads -n kube-system --from-literal=gone=1");
     let backup = nas.path().join("cluster.tar.gz");
     succeed(
         &cluster.server,
@@ -120,13 +128,22 @@ fn no_image_starts_unasked_on_the_data_of_another() {
 
     wait_for_text(
         "the web server waits too",
-        "has written the data of claim tables",
+        "has run on the data of claim tables",
         || sampan(&cluster.server, "status"),
     );
     cluster.kubectl("annotate deployment/web sampan.io/start-on-newer-data=sampan.test/notes:1");
     eventually("it starts as it is", || {
         exec(&cluster.server, "deployment/web", "grep 1 /version")
     });
+
+    succeed(&cluster.server, "volume move tables --to a --yes");
+    let records = fs::read_dir(cluster.server.data_dir.join("agent/volume-images")).unwrap();
+    let records =
+        String::from_iter(records.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()));
+    assert!(
+        records.contains("Deployment/web/web"),
+        "the record has not moved: {records}"
+    );
 
     // The agent has taken this copy without a server.
     succeed(&cluster.server, "app undo notes --yes");

@@ -274,13 +274,24 @@ impl Manager {
                 }
             }
             ManagerMessage::Retired(uid) => {
-                let retired = self.workers.remove(&uid);
-                if retired.is_some_and(|running| pod::is_static(&running.pod)) {
-                    self.settle_statics();
+                match self.workers.remove(&uid) {
+                    Some(retired) if pod::is_static(&retired.pod) => self.settle_statics(),
+                    Some(retired) if retired.is_gone => self.start_if_back(&retired.pod),
+                    _ => {}
                 }
                 self.judge_deferred();
             }
             ManagerMessage::Broken(uid) => self.replace(&uid),
+        }
+    }
+
+    /// A restore of the cluster can bring back a pod while its worker is still cleaning up after its deletion.
+    fn start_if_back(&mut self, gone: &Pod) {
+        let listed = self.pods.get(Some(pod::namespace(gone)), pod::name(gone));
+        if let Some(back) = listed
+            .filter(|listed| pod::uid(listed) == pod::uid(gone) && !pod::is_being_deleted(listed))
+        {
+            self.apply(back);
         }
     }
 

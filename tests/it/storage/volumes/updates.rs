@@ -117,6 +117,10 @@ fn no_image_starts_unasked_on_the_data_of_another() {
         &cluster.server,
         &format!("restore {}", backup.display()),
     ));
+    image::write(
+        &cluster.server.data_dir.join("agent/images/web.tar"),
+        &[IMAGE],
+    );
     cluster.start_server();
     cluster.wait_ready();
     wait_for_text(

@@ -258,8 +258,11 @@ fn assert_data_is_intact(project: &Project) {
 fn down_keeps_all_data(project: &Project) {
     project.exec("db", "echo saved | tee /data/note /state/note");
     project.exec("web", "echo saved >/www/note");
+    assert!(!project.list("services").is_empty());
     project.sampan("compose down");
     assert!(project.containers().is_empty());
+    let services = project.list("services");
+    assert!(services.is_empty(), "`down` left Services: {services:?}");
 
     assert_has(&project.sampan("compose up"), &["https://shop.test"]);
     assert_data_is_intact(project);

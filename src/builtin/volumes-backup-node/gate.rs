@@ -2,7 +2,7 @@
 //!
 //! For the Pod's own volumes it needs no server, because an agent keeps its Pods, claims and volumes in its offline cache.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::update::client::Notify;
 use sampan_volumes_backup_core::update::gate::ContainerStart;
 use sampan_volumes_backup_core::update::max_pause;
-use sampan_volumes_backup_core::update::record::Update;
+use sampan_volumes_backup_core::update::record::{ImageRecord, Update};
 use sampan_volumes_backup_core::update::workload::Images;
 use sampan_volumes_backup_repository::control::Control;
 use tokio::time::{timeout, timeout_at};
@@ -93,6 +93,25 @@ impl UpdateGate {
             .warning(&*image_use.pod, UNPROTECTED, message);
     }
 
+    /// Edits the record of one claim. One that fails is reported, so that the Pod's other claims still get their copy or wait.
+    pub(crate) async fn edit_or_report<T: Send + 'static>(
+        &self,
+        image_use: &ImageUse,
+        claim: &ObjectKey,
+        path: &Path,
+        change: impl FnOnce(&mut ImageRecord) -> T + Send + 'static,
+    ) -> Option<T> {
+        let edited = self.guard.edit(claim, path, change).await;
+        if let Err(error) = &edited {
+            let affected = ImageUse {
+                claims: vec![(claim.name.clone(), path.to_owned())],
+                ..image_use.clone()
+            };
+            self.report_unchecked(&affected, &format!("{error:#}"));
+        }
+        edited.ok()
+    }
+
     async fn pass(&self, image_use: &ImageUse) -> anyhow::Result<Result<(), DeferredStart>> {
         let deadline = Instant::now() + COPY_TIMEOUT;
         let start = ContainerStart {
@@ -107,14 +126,11 @@ impl UpdateGate {
             claims.map(|(name, path)| (ObjectKey::new(namespace, name), path.clone())),
         );
 
-        if let Some(deferred) = self
-            .defer_if_left_behind(image_use, &start, &claims)
-            .await?
-        {
+        if let Some(deferred) = self.defer_if_left_behind(image_use, &start, &claims).await {
             return Ok(Err(deferred));
         }
-        self.detect_retry(image_use, &start, &claims).await?;
-        let is_update = self.cover_own(&start, claims, deadline).await?;
+        self.detect_retry(image_use, &start, &claims).await;
+        let is_update = self.cover_own(image_use, &start, claims, deadline).await?;
         self.guard
             .cover_app(&self.notify, image_use, &start, is_update, deadline)
             .await?;
@@ -124,18 +140,19 @@ impl UpdateGate {
     /// Copies the Pod's own volumes if this start begins an update, and returns whether it does.
     async fn cover_own(
         &self,
+        image_use: &ImageUse,
         start: &ContainerStart,
         claims: Vec<MountedClaim>,
         deadline: Instant,
     ) -> anyhow::Result<bool> {
-        let claims = self.updated_by(start, claims).await?;
+        let claims = self.updated_by(image_use, start, claims).await;
         let Some((first, _)) = claims.first() else {
             return Ok(false);
         };
         // Another Pod may be taking the snapshot of this very update. Without the lock, no time is left for a copy.
         let namespace = first.namespace.clone();
         let _lock = timeout_at(deadline.into(), lock_namespace(&namespace)).await;
-        let claims = self.updated_by(start, claims).await?;
+        let claims = self.updated_by(image_use, start, claims).await;
         let update = Update {
             pod: start.pod.clone(),
             ..Update::new(
@@ -175,11 +192,10 @@ impl UpdateGate {
                 failure: Some(failure),
                 ..update.clone()
             };
-            self.guard
-                .edit(claim, path, move |record| {
-                    record.push(record.complete(&failed))
-                })
-                .await?;
+            self.edit_or_report(image_use, claim, path, move |record| {
+                record.push(record.complete(&failed))
+            })
+            .await;
         }
 
         let users = Vec::from_iter(
@@ -200,25 +216,24 @@ impl UpdateGate {
         image_use: &ImageUse,
         start: &ContainerStart,
         claims: &[MountedClaim],
-    ) -> anyhow::Result<()> {
+    ) {
         for (claim, path) in claims {
             let suspect = start.clone();
-            let old = self
-                .guard
-                .edit(claim, path, move |record| record.retried_from(&suspect));
+            let old = self.edit_or_report(image_use, claim, path, move |record| {
+                record.retried_from(&suspect)
+            });
             if old
-                .await?
+                .await
+                .flatten()
                 .is_some_and(|old| self.peers_run_only(&old, image_use, claim))
             {
                 let start = start.clone();
-                self.guard
-                    .edit(claim, path, move |record| {
-                        record.record_unseen_rollback(&start)
-                    })
-                    .await?;
+                self.edit_or_report(image_use, claim, path, move |record| {
+                    record.record_unseen_rollback(&start)
+                })
+                .await;
             }
         }
-        Ok(())
     }
 
     /// Whether the workload has other Pods on this claim, and each has the `old` image in this container.
@@ -253,20 +268,21 @@ impl UpdateGate {
     /// The claims for which this start begins an update. It is recorded for the others.
     async fn updated_by(
         &self,
+        image_use: &ImageUse,
         start: &ContainerStart,
         claims: Vec<MountedClaim>,
-    ) -> anyhow::Result<Vec<MountedClaim>> {
+    ) -> Vec<MountedClaim> {
         let mut updated = Vec::new();
         for (claim, path) in claims {
             let start = start.clone();
-            let admitted = self.guard.edit(&claim, &path, move |record| {
+            let admitted = self.edit_or_report(image_use, &claim, &path, move |record| {
                 record.admit(&start, last_copy(record))
             });
-            if !admitted.await? {
+            if admitted.await == Some(false) {
                 updated.push((claim, path));
             }
         }
-        Ok(updated)
+        updated
     }
 
     /// The claim's volume, if that gets snapshots before updates.

@@ -27,20 +27,20 @@ impl UpdateGate {
         image_use: &ImageUse,
         start: &ContainerStart,
         claims: &[MountedClaim],
-    ) -> anyhow::Result<Option<DeferredStart>> {
+    ) -> Option<DeferredStart> {
         if start.run == RunKind::Adopted {
-            return Ok(None);
+            return None;
         }
         let has_waited = WAITING.lock().contains(&start.pod);
         for (claim, path) in claims {
             let own = start.clone();
-            let found = self.guard.edit(claim, path, move |record| {
+            let found = self.edit_or_report(image_use, claim, path, move |record| {
                 record.successor_of(&own).cloned()
             });
-            let Some(successor) = found.await? else {
+            let Some(successor) = found.await.flatten() else {
                 continue;
             };
-            return Ok(match self.ask(image_use, has_waited, false).await {
+            return match self.ask(image_use, has_waited, false).await {
                 Some(StartResponse::Waits(false)) => None,
                 Some(_) => {
                     note_waiting(start);
@@ -53,9 +53,9 @@ impl UpdateGate {
                     "no server confirms the return from {successor} to {}",
                     start.image
                 ))),
-            });
+            };
         }
-        Ok(self.defer_client(image_use, start, has_waited).await)
+        self.defer_client(image_use, start, has_waited).await
     }
 
     /// For the volumes of the app's other workloads. Without a server, only a Pod that has had to wait goes on waiting.

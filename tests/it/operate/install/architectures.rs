@@ -98,7 +98,9 @@ fn a_release_names_every_missing_tool_before_it_builds() {
     release.env("PATH", "/usr/local/bin:/usr/bin:/bin");
     let told = fails(release.env("HOME", "/absent"));
     for remedy in [
-        "rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl armv7-unknown-linux-musleabihf",
+        "rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl\n",
+        "armv7 needs Rust 1.96",
+        "rustup component add rust-src",
         "pipx install cargo-zigbuild",
     ] {
         assert!(told.contains(remedy), "{told}");

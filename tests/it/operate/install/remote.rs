@@ -208,12 +208,16 @@ fn a_board_is_checked_before_the_build() {
 
     pretend("armv7l");
     laptop.fake("rustc", "echo /absent");
-    home.is_refused_before_the_build("rustup target add armv7-unknown-linux-musleabihf");
+    home.is_refused_before_the_build("rustup component add rust-src");
     let told = fails(home.install("", &[]).env("SAMPAN_BINARY", SAMPAN));
     assert!(told.contains("needs armv7"), "{told}");
 
     // A cross build's executable is the one that arrives.
-    laptop.fake("rustc", "echo /");
+    laptop.shell("mkdir -p /run/rust/lib/rustlib/src/rust/library");
+    laptop.fake(
+        "rustc",
+        r#"[ "$1" = -V ] && echo rustc 1.96.0 || echo /run/rust"#,
+    );
     laptop.fake("zig", "");
     laptop.fake(
         "cargo-zigbuild",

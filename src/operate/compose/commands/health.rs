@@ -11,6 +11,8 @@ use crate::plan::{Container, Dependency, Workload, WorkloadKind};
 
 /// For a state that is normal for a moment, such as a Pod without a node.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(45);
+/// For a start that shows no fault. A small board takes minutes when it starts many apps.
+const SLOW_TIMEOUT: Duration = Duration::from_mins(5);
 /// For an error that the kubelet's next attempt may not have.
 const ERROR_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESTARTS: i64 = 2;
@@ -29,6 +31,8 @@ pub(super) struct Observation {
     pub(super) awaited: Vec<String>,
     /// The time of the poll, in seconds since 1970.
     pub(super) now: i64,
+    /// When the command began to wait, likewise.
+    pub(super) began: i64,
 }
 
 /// The state of a workload, with the words for it.
@@ -142,7 +146,7 @@ impl Observation {
         if workload.kind == WorkloadKind::Job && self.awaited.contains(&workload.name) {
             Health::pending("running", None)
         } else if !pods.iter().all(|pod| pod.is_ready()) {
-            Health::pending("starting", Some(STUCK_TIMEOUT))
+            Health::pending("starting", Some(SLOW_TIMEOUT))
         } else if workload
             .containers
             .iter()
@@ -228,18 +232,29 @@ impl Observation {
             ));
         }
 
-        let is_warned = self.warnings.iter().any(|event| {
-            event.text("involvedObject.uid") == uid(pod) && event["reason"] != "FailedScheduling"
-        });
         Some(match status.text("state.waiting.reason") {
             "" | "ContainerCreating" | "PodInitializing" => {
-                Health::pending("starting", is_warned.then_some(STUCK_TIMEOUT))
+                Health::pending("starting", self.start_timeout(pod))
             }
             "ErrImagePull" | "ImagePullBackOff" => {
                 Health::pending("cannot pull its image", Some(STUCK_TIMEOUT))
             }
             _ => Health::pending("cannot start", Some(ERROR_TIMEOUT)),
         })
+    }
+
+    /// How long a Pod's containers may take to be created: without a warning, for as long as a pull takes.
+    ///
+    /// A warning from before this command, such as one of the wait for a restore, may no longer hold.
+    fn start_timeout(&self, pod: &Value) -> Option<Duration> {
+        let warnings = self.warnings.iter().filter(|event| {
+            event.text("involvedObject.uid") == uid(pod) && event["reason"] != "FailedScheduling"
+        });
+        let timeouts = warnings.map(|event| match event.time("lastTimestamp") {
+            Some(time) if time < self.began => SLOW_TIMEOUT,
+            _ => STUCK_TIMEOUT,
+        });
+        timeouts.min()
     }
 
     /// Whether `workload`, which the dependency names, has come far enough.
@@ -339,6 +354,24 @@ mod tests {
                 observation.problem(web, &pod, &web.containers[0]).is_some(),
                 has_problem
             );
+        }
+    }
+
+    #[test]
+    fn only_a_warning_during_the_wait_makes_a_slow_start_fail_soon() {
+        let pod = json!({"metadata": {"uid": "1"}});
+        for (seconds, timeout) in [
+            (&[][..], None),
+            (&[9], Some(SLOW_TIMEOUT)),
+            (&[9, 10], Some(STUCK_TIMEOUT)),
+        ] {
+            let warning = |second: &u8| json!({"involvedObject": {"uid": "1"}, "lastTimestamp": format!("1970-01-01T00:00:{second:02}Z")});
+            let observation = Observation {
+                warnings: seconds.iter().map(warning).collect(),
+                began: 10,
+                ..Observation::default()
+            };
+            assert_eq!(observation.start_timeout(&pod), timeout, "{seconds:?}");
         }
     }
 

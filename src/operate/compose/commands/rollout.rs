@@ -50,7 +50,7 @@ impl Session {
         let is_update = update.is_some();
         let mut started: Vec<StartedWorkload<'_>> = Vec::new();
         loop {
-            let observation = self.observe(plan).await?;
+            let observation = self.observe(plan, began).await?;
             let is_late = options
                 .wait_timeout
                 .is_some_and(|timeout| began.elapsed() > timeout);
@@ -109,9 +109,11 @@ impl Session {
         }
     }
 
-    async fn observe(&self, plan: &Plan) -> Result<Observation> {
+    async fn observe(&self, plan: &Plan, began: Instant) -> Result<Observation> {
+        let now = k8s_openapi::jiff::Timestamp::now().as_second();
         let mut observation = Observation {
-            now: k8s_openapi::jiff::Timestamp::now().as_second(),
+            now,
+            began: now.saturating_sub_unsigned(began.elapsed().as_secs()),
             ..Observation::default()
         };
         for dependency in plan

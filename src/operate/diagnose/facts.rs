@@ -238,6 +238,9 @@ pub enum Failure {
     Unreachable(String),
     #[error("no response within {0:?}")]
     Timeout(Duration),
+    /// The diagnosis went on without the response. Unlike a timeout, this is no evidence: a slow machine needs longer.
+    #[error("no response within {0:?}")]
+    Abandoned(Duration),
 }
 
 impl Failure {
@@ -249,7 +252,7 @@ impl Failure {
     pub fn code(&self) -> Option<u16> {
         match self {
             Self::Status(code, _) => Some(*code),
-            Self::Unreachable(_) | Self::Timeout(_) => None,
+            Self::Unreachable(_) | Self::Timeout(_) | Self::Abandoned(_) => None,
         }
     }
 }

@@ -221,8 +221,17 @@ impl Source {
             };
             gather(facts, self.timeout / DETAIL_DIVISOR, &fetch, &evaluate)
         };
+        // The first request goes alone, and opens the connection that the others share. Requests that begin together each
+        // make a TLS handshake, and on a small board those take longer than the timeout.
+        let first_alone = async {
+            let mut responses = BTreeMap::new();
+            if matches!(self.backend, Backend::Https(_)) {
+                responses.insert(Query::Readyz, fetch(Query::Readyz).await);
+            }
+            attempt(responses).await
+        };
         tokio::select! {
-            result = attempt(BTreeMap::new()) => result,
+            result = first_alone => result,
             members = self.quorum_loss() => attempt([(Query::Members, Ok(members))].into()).await,
         }
     }
@@ -378,7 +387,7 @@ pub(crate) async fn gather<T, F: Future<Output = Fact>>(
         for (deadline, query) in expendable {
             if deadline <= Instant::now() {
                 let fact = facts.responses.entry(query.clone());
-                fact.or_insert(Err(Failure::Timeout(detail_timeout)));
+                fact.or_insert(Err(Failure::Abandoned(detail_timeout)));
             }
         }
     }

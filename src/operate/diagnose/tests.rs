@@ -352,6 +352,35 @@ async fn a_dead_node_does_not_hold_up_its_own_diagnosis() {
         .await;
 }
 
+#[tokio::test]
+async fn an_overview_does_not_open_a_connection_for_each_request() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let server = format!("https://{}", listener.local_addr().unwrap());
+    let credentials = sampan_client::Credentials::Anonymous;
+    let transport = sampan_client::HttpsTransport::new(&server, None, &credentials, "test");
+
+    let source = crate::Source::over(transport.unwrap(), &server, None, TIMEOUT / 4);
+    assert!(!source.overview("").await.is_healthy());
+
+    // The second is that of the watch for a lost quorum.
+    let connections = listener.incoming().take_while(Result::is_ok).count();
+    assert!((1..=2).contains(&connections), "{connections}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kubelet_that_was_not_waited_for_is_not_called_stopped() {
+    let waiting = json!({"ready": false, "state": {"waiting": {"reason": "ContainerCreating"}}});
+    World::healthy()
+        .container(waiting)
+        .responding(
+            Query::KubeletMetrics("pi".into()),
+            Err(Failure::Timeout(TIMEOUT)),
+        )
+        .expect("pod/web", Layer::Node, "has not been started")
+        .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_restart_counts_until_the_container_has_outlived_its_last_run() {
     let rows = [

@@ -103,7 +103,7 @@ pub(crate) fn unreadable(reader: &Reader<'_>, query: &Query, failure: &Failure) 
         Failure::Unreachable(_) => {
             api(format!("The API server at {server} is unreachable"), STATUS)
         }
-        Failure::Timeout(_) => api(
+        Failure::Timeout(_) | Failure::Abandoned(_) => api(
             format!("The API server at {server} does not respond"),
             STATUS,
         ),

@@ -25,7 +25,7 @@ done
 done
 tar --owner=0 --group=0 -C "$root" -cf "$work/layer.tar" .
 digest=$(sha256sum <"$work/layer.tar" | cut -d' ' -f1)
-architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
+architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/; s/armv.*/arm/')
 cat >"$work/config.json" <<JSON
 {"os": "linux", "architecture": "$architecture", "rootfs": {"type": "layers", "diff_ids": ["sha256:$digest"]},
  "config": {"Labels": {"name": "$name"}, "Env": ["PATH=/bin"], "Cmd": ["/bin/sh", "-c", "hostname >/www/index.html; trap 'exit 0' TERM; httpd -f -h /www -p 8080 & wait"]}}

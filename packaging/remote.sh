@@ -283,7 +283,7 @@ print_next_steps() {
     before=${password:+stty -echo; } after=${password:+; stty echo}
     cat <<END
 
-Sampan is installed on $board. To use its cluster from this machine:
+Sampan is installed on $board, and the commands above are for a shell there. To use its cluster from this machine:
   mkdir -p ~/.kube && (umask 077; $before$sampan kubeconfig >~/.kube/sampan$after) && export KUBECONFIG=~/.kube/sampan
 To add the next board:
   SAMPAN_URL=https://$(fact address) SAMPAN_TOKEN=\$($before$sampan token create$after) ./install.sh --on USER@NEXT$options agent

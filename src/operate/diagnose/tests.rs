@@ -354,18 +354,24 @@ async fn a_dead_node_does_not_hold_up_its_own_diagnosis() {
 
 #[tokio::test]
 async fn an_overview_does_not_open_a_connection_for_each_request() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.set_nonblocking(true).unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = format!("https://{}", listener.local_addr().unwrap());
     let credentials = sampan_client::Credentials::Anonymous;
     let transport = sampan_client::HttpsTransport::new(&server, None, &credentials, "test");
+    let source = crate::Source::over(transport.unwrap(), &server, None, Duration::from_mins(10));
 
-    let source = crate::Source::over(transport.unwrap(), &server, None, TIMEOUT / 4);
-    assert!(!source.overview("").await.is_healthy());
-
-    // The second is that of the watch for a lost quorum.
-    let connections = listener.incoming().take_while(Result::is_ok).count();
-    assert!((1..=2).contains(&connections), "{connections}");
+    let count = async {
+        let mut connections = vec![listener.accept().await.unwrap()];
+        while let Ok(next) = tokio::time::timeout(TIMEOUT / 4, listener.accept()).await {
+            connections.push(next.unwrap());
+        }
+        connections.len()
+    };
+    tokio::select! {
+        _ = source.overview("") => panic!("the server has not responded"),
+        // The second is that of the watch for a lost quorum.
+        count = count => assert!(count <= 2, "{count}"),
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -377,7 +383,7 @@ async fn a_kubelet_that_was_not_waited_for_is_not_called_stopped() {
             Query::KubeletMetrics("pi".into()),
             Err(Failure::Timeout(TIMEOUT)),
         )
-        .expect("pod/web", Layer::Node, "has not been started")
+        .expect("pod/web", Layer::Node, "is still starting")
         .await;
 }
 

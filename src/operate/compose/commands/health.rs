@@ -245,12 +245,15 @@ impl Observation {
 
     /// How long a Pod's containers may take to be created: without a warning, for as long as a pull takes.
     ///
-    /// A warning from before this command, such as one of the wait for a restore, may no longer hold.
+    /// A warning may no longer hold if it is from before this command, such as one of the wait for a restore, or if the
+    /// Pod's sandbox has since come up.
     fn start_timeout(&self, pod: &Value) -> Option<Duration> {
         let warnings = self.warnings.iter().filter(|event| {
             event.text("involvedObject.uid") == uid(pod) && event["reason"] != "FailedScheduling"
         });
+        let has_sandbox = pod.holds("PodReadyToStartContainers").is_some();
         let timeouts = warnings.map(|event| match event.time("lastTimestamp") {
+            _ if has_sandbox => SLOW_TIMEOUT,
             Some(time) if time < self.began => SLOW_TIMEOUT,
             _ => STUCK_TIMEOUT,
         });
@@ -372,6 +375,14 @@ mod tests {
                 ..Observation::default()
             };
             assert_eq!(observation.start_timeout(&pod), timeout, "{seconds:?}");
+
+            let mut pod = pod.clone();
+            pod["status"]["conditions"] =
+                json!([{"type": "PodReadyToStartContainers", "status": "True"}]);
+            assert_eq!(
+                observation.start_timeout(&pod),
+                timeout.map(|_| SLOW_TIMEOUT)
+            );
         }
     }
 

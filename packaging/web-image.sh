@@ -25,7 +25,13 @@ done
 done
 tar --owner=0 --group=0 -C "$root" -cf "$work/layer.tar" .
 digest=$(sha256sum <"$work/layer.tar" | cut -d' ' -f1)
-architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/; s/armv.*/arm/')
+# The machine field of the ELF header. uname would name the kernel's, and a 32-bit system may run on a 64-bit kernel.
+case $(od -An -tx1 -j18 -N2 "$busybox" | tr -d ' ') in
+3e00) architecture=amd64 ;;
+b700) architecture=arm64 ;;
+2800) architecture=arm ;;
+*) architecture=$(uname -m) ;;
+esac
 cat >"$work/config.json" <<JSON
 {"os": "linux", "architecture": "$architecture", "rootfs": {"type": "layers", "diff_ids": ["sha256:$digest"]},
  "config": {"Labels": {"name": "$name"}, "Env": ["PATH=/bin"], "Cmd": ["/bin/sh", "-c", "hostname >/www/index.html; trap 'exit 0' TERM; httpd -f -h /www -p 8080 & wait"]}}

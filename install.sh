@@ -196,8 +196,8 @@ build_sampan() {
         say "Rust is not installed: using $binary as it is"
         return
     fi
-    # On a 64-bit kernel, Rust may be of the other architecture than containerd.
-    case $arch:$(cargo -vV | sed -n 's/^host: //p') in arm64:arm* | armv7:aarch64*) is_cross=1 ;; esac
+    # On a 64-bit kernel, Rust may be of the other architecture than containerd. Only packaging/cross gives armv7 64-bit time.
+    case $arch:$(cargo -vV | sed -n 's/^host: //p') in arm64:arm* | armv7:*) is_cross=1 ;; esac
     build
 }
 

@@ -44,6 +44,9 @@ board_check_new() {
         [ ! -e "$service" ] || [ -e /etc/sampan ] || [ "${SAMPAN_K3S_SERVICE:-}" = none ] ||
             fail "this machine has k3s ($service): take its cluster over with \`sampan migrate\`, or remove it"
     done
+    if [ "${1:-}" = agent ] && [ -z "${SAMPAN_URL:-}${SAMPAN_SERVER:-}${SAMPAN_CONFIG:-}${K3S_URL:-}" ] && [ $# = 1 ] && [ ! -e /etc/sampan ] && [ ! -e /etc/rancher/k3s ]; then
+        fail "an agent needs its server: set SAMPAN_URL and SAMPAN_TOKEN"
+    fi
     case " $* " in
     *" --disable-agent "* | *" --disable-agent=true "* | *" --witness "* | *" --witness=true "*) ;;
     *) board_check_for_pods ;;
@@ -79,6 +82,7 @@ board_check() {
         board_check_new "$@"
     fi
     echo "fact arch $arch"
+    awk '$1 == "MemTotal:" && $2 < 400 * 1024 { print "fact memory small" }' /proc/meminfo
     echo "fact libc $(getconf GNU_LIBC_VERSION 2>/dev/null)"
 }
 
@@ -280,13 +284,13 @@ print_next_steps() {
     fi
     sampan="ssh $board ${sudo:+sudo }${password:+-S }$(fact executable)"
     # Without a terminal of its own, sudo cannot hide the password.
-    before=${password:+stty -echo; } after=${password:+; stty echo}
+    before=${password:+trap \'stty echo\' EXIT; stty -echo; }
     cat <<END
 
 Sampan is installed on $board, and the commands above are for a shell there. To use its cluster from this machine:
-  mkdir -p ~/.kube && (umask 077; $before$sampan kubeconfig >~/.kube/sampan$after) && export KUBECONFIG=~/.kube/sampan
+  mkdir -p ~/.kube && (umask 077; $before$sampan kubeconfig >~/.kube/sampan.new) && mv ~/.kube/sampan.new ~/.kube/sampan && export KUBECONFIG=~/.kube/sampan
 To add the next board:
-  SAMPAN_URL=https://$(fact address) SAMPAN_TOKEN=\$($before$sampan token create$after) ./install.sh --on USER@NEXT$options agent
+  SAMPAN_URL=https://$(fact address) SAMPAN_TOKEN=\$($before$sampan token create) ./install.sh --on USER@NEXT$options agent
 END
 }
 
@@ -341,6 +345,7 @@ install_on_board() {
     arch=$(fact arch)
     [ -n "$arch" ] || fail "$board did not tell its architecture; nothing was done"
     say "$board is ready, and gets the executable for $arch"
+    [ "$quick:$(fact memory)" != 1:small ] || say "warning: $board has little memory for a --quick build; the optimised one needs less" >&2
     get_executable
 
     say "copying the executable to $board"

@@ -199,6 +199,9 @@ fn a_board_is_checked_before_the_build() {
     home.is_refused_before_the_build("Host key verification failed");
     std::fs::write(&known, host_key).unwrap();
 
+    let told = fails(&mut home.install("/absent", &["agent"]));
+    assert!(told.contains("an agent needs its server"), "{told}");
+
     let pretend = |cpu: &str| {
         let script = format!("[ \"$1\" = -m ] && echo {cpu} || echo Linux");
         board.fake("uname", &script);

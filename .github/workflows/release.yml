@@ -23,7 +23,8 @@ jobs:
       ARCH: ${{ matrix.arch }}
       TARGET: ${{ matrix.target }}
       QEMU: ${{ matrix.qemu }}
-      RUSTUP_TOOLCHAIN: 1.95.0
+      # The first whose standard library compiles for armv7 with 64-bit time.
+      RUSTUP_TOOLCHAIN: 1.96.0
     steps:
       - uses: actions/checkout@v4
         with:
@@ -32,7 +33,7 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install -y qemu-user
-          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET"
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET" --component rust-src
           pipx install cargo-zigbuild==0.24.1 --preinstall ziglang==0.17.1
       - name: Build
         run: packaging/cross "$ARCH"
@@ -66,8 +67,34 @@ jobs:
           chmod +x built/sampan
           SAMPAN_BINARY="$PWD/built/sampan" tests/run --host
 
+  # Does the same for the ARM executables, on emulated boards.
+  board:
+    needs: build
+    strategy:
+      matrix:
+        test: [arm64, armv7, word-size]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: debian:12
+      options: --privileged --init --cgroupns=host --volume /tmp
+    env:
+      TEST: ${{ matrix.test }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/toolchain
+      - uses: actions/download-artifact@v4
+        with:
+          path: built
+      - name: Test on an emulated board
+        run: |
+          chmod +x built/*/sampan
+          SAMPAN_BINARIES="$PWD/built" tests/run --board "$TEST"
+
   publish:
-    needs: [test, build, host]
+    needs: [test, build, host, board]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

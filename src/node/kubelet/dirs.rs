@@ -74,6 +74,12 @@ impl PodDirs {
         base.join(volume).join(container).join(index.to_string())
     }
 
+    /// Whether a path has the form of [`Self::subpath`].
+    pub(crate) fn is_subpath(path: &Path) -> bool {
+        let base = path.ancestors().nth(3);
+        base.is_some_and(|base| base.ends_with("volume-subpaths"))
+    }
+
     pub fn hosts(&self) -> PathBuf {
         self.root.join("etc-hosts")
     }

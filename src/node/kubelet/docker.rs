@@ -5,6 +5,7 @@
 
 pub mod charged_copy;
 mod copy;
+pub mod disks;
 mod fill;
 mod identity;
 mod image_root;

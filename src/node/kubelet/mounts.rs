@@ -3,6 +3,7 @@
 pub mod image;
 
 use crate::dirs::PodDirs;
+use crate::docker::disks;
 use crate::env::Environment;
 use crate::expand::expand_strict;
 use crate::host_devices;
@@ -26,6 +27,8 @@ pub struct MountInputs<'a> {
     pub pod_ips: &'a [String],
     pub cluster_domain: &'a str,
     pub declared: &'a image::DeclaredVolumes,
+    /// Records a Warning event for the container.
+    pub warn: &'a dyn Fn(String),
 }
 
 /// Prepares sub paths, the hosts file and the message file, and lists all mounts. Blocking.
@@ -105,33 +108,38 @@ fn volume_mount(
         ));
     }
     let sub = sub_path(mount, inputs.environment)?;
-    let mut source = volume.path.clone();
-    if !sub.is_empty() {
-        let target = inputs.dirs.subpath(name, container, index);
-        subpath::prepare(&volume.path, &sub, &target).map_err(|error| {
-            tracing::warn!(%error, volume = %name, container = %container, "failed to mount a subPath");
-            format!("failed to prepare subPath for volumeMount {name:?} of container {container:?}")
-        })?;
-        source = target;
-    }
     let propagation = match mount.mount_propagation.as_deref() {
         Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
         Some("Bidirectional") => MountPropagation::PropagationBidirectional,
         _ => MountPropagation::PropagationPrivate,
     };
     let path = &mount.mount_path;
-    Ok(Mount {
+    let mut result = Mount {
         container_path: if path.starts_with('/') {
             path.clone()
         } else {
             format!("/{path}")
         },
-        host_path: source.to_string_lossy().into_owned(),
+        host_path: volume.path.to_string_lossy().into_owned(),
         readonly: mount.read_only == Some(true) || volume.read_only,
         propagation: propagation as i32,
         recursive_read_only: wants_recursive_read_only(mount),
         ..Mount::default()
-    })
+    };
+
+    let target = inputs.dirs.subpath(name, container, index);
+    let failed = |error: crate::volumes::Error| {
+        tracing::warn!(%error, volume = %name, container = %container, "failed to mount a subPath");
+        format!("failed to prepare subPath for volumeMount {name:?} of container {container:?}")
+    };
+    if disks::applies(inputs.pod, name) {
+        let warnings = disks::prepare(&mut result, &sub, &target).map_err(failed)?;
+        warnings.into_iter().for_each(inputs.warn);
+    } else if !sub.is_empty() {
+        subpath::prepare(&volume.path, &sub, &target).map_err(failed)?;
+        result.host_path = target.to_string_lossy().into_owned();
+    }
+    Ok(result)
 }
 
 fn hosts_mount(inputs: &MountInputs<'_>) -> Result<Mount, String> {

@@ -450,6 +450,7 @@ impl StartSequence {
         let (dirs, volumes) = (self.dirs.clone(), self.volumes.clone());
         let (environment, pod_ips) = (environment.clone(), self.pod_ips().to_vec());
         let cluster_domain = self.context.names.cluster_domain.clone();
+        let context = Arc::clone(&self.context);
         self.disk
             .run(move || {
                 let logs = dirs.container_logs(&container.name);
@@ -468,6 +469,7 @@ impl StartSequence {
                     pod_ips: &pod_ips,
                     cluster_domain: &cluster_domain,
                     declared: &declared,
+                    warn: &|message| context.recorder.warning(&*pod, "HiddenFiles", message),
                 })
             })
             .await

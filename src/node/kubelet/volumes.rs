@@ -21,6 +21,7 @@ pub mod payload;
 pub mod resolve;
 pub mod subpath;
 pub mod token;
+pub(crate) mod tree;
 
 pub mod hold;
 mod host_path;

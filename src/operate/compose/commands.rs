@@ -16,6 +16,7 @@ mod error;
 mod exec;
 mod facts;
 mod health;
+mod hidden_files;
 mod images;
 mod isolation;
 mod lifecycle;

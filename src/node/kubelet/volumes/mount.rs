@@ -1,5 +1,7 @@
 //! Mounts below the agent's directory.
 
+use super::tree;
+use crate::dirs::PodDirs;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change,
@@ -151,6 +153,17 @@ pub fn unmount_below(root: &Path) -> io::Result<()> {
         .map(|row| row.mount_point)
         .filter(|point| point.starts_with(root) && point != root)
         .collect();
+
+    // The mounts below the bind of a `subPath` are the host's disks.
+    let is_tree = |bind: &&PathBuf| {
+        let mut others = points.iter().filter(|point| point != bind);
+        PodDirs::is_subpath(bind) && others.any(|point| point.starts_with(bind))
+    };
+    for bind in Vec::from_iter(points.iter().filter(is_tree).cloned()) {
+        tree::unbind(&bind)?;
+        points.retain(|point| !point.starts_with(&bind));
+    }
+
     points.sort_by_key(|point| std::cmp::Reverse(point.components().count()));
     for point in points {
         if unmount(&point, UnmountFlags::NOFOLLOW).is_err() {

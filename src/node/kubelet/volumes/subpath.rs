@@ -4,11 +4,11 @@
 //! with `RESOLVE_BENEATH`, and the open file is bind-mounted at a path that the kubelet owns, which
 //! the runtime then mounts.
 
-use super::{Error, mount};
+use super::{Error, mount, tree};
 use rustix::fs::{Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -21,6 +21,27 @@ pub fn prepare(volume: &Path, sub: &str, target: &Path) -> Result<(), Error> {
     make_target(target, is_dir)?;
     use std::os::fd::AsFd;
     mount::bind_open(opened.as_fd(), target).map_err(Error::file("cannot bind to", target))
+}
+
+/// Binds an open file or directory with the mounts below it, and returns the mount point: `target`, or a name beside it.
+pub(crate) fn bind_tree(
+    source: BorrowedFd<'_>,
+    target: &Path,
+    read_only: bool,
+) -> Result<PathBuf, Error> {
+    let failed = |error: io::Error| Error::file("cannot bind to", target)(error);
+    let stat = rustix::fs::fstat(source).map_err(|error| failed(error.into()))?;
+    let is_dir = rustix::fs::FileType::from_raw_mode(stat.st_mode).is_dir();
+
+    let Some(copy) = tree::clone_as_slave(source, read_only).map_err(failed)? else {
+        make_target(target, is_dir)?;
+        tree::bind_stepwise(source, target, read_only).map_err(failed)?;
+        return Ok(target.to_owned());
+    };
+    let target = target.with_extension(tree::SLAVE_EXTENSION);
+    make_target(&target, is_dir)?;
+    tree::attach(copy, &target).map_err(failed)?;
+    Ok(target)
 }
 
 /// Opens a handle on `volume/sub`, and creates the directories that are missing.
@@ -111,11 +132,7 @@ fn make_dirs(root: &OwnedFd, path: impl AsRef<Path>, mode: u32) -> io::Result<Ow
 
 fn make_target(target: &Path, is_dir: bool) -> Result<(), Error> {
     // A restarted container may find the bind of its last run.
-    let stale = mount::is_mount_point(target).map_err(Error::file("cannot read", target))?;
-    if stale {
-        rustix::mount::unmount(target, rustix::mount::UnmountFlags::DETACH)
-            .map_err(|e| Error::file("cannot unmount", target)(e.into()))?;
-    }
+    tree::unbind(target).map_err(Error::file("cannot unmount", target))?;
     if is_dir {
         return fs::create_dir_all(target).map_err(Error::file("cannot create", target));
     }

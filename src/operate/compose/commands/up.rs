@@ -13,7 +13,7 @@ use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
-use super::{Choices, PullPolicy, Session, originals, record, refuse, run};
+use super::{Choices, PullPolicy, Session, hidden_files, originals, record, refuse, run};
 use crate::model::{Project, StringMap};
 use crate::plan::{ClaimSource, Facts, Plan, Workload};
 
@@ -95,6 +95,12 @@ impl Session {
         }
         for claim in unused {
             self.warn(&originals::describe_unused(claim));
+        }
+
+        if survey.is_at_home() {
+            for warning in hidden_files::warnings(&plan) {
+                self.warn(&warning);
+            }
         }
 
         let live = self.live_objects().await?;

@@ -310,6 +310,10 @@ fn volume<'a>(
             Some("HostToContainer")
         }
         Some("slave" | "rslave") => Some("HostToContainer"),
+        Some(_) if !entry.read_only => {
+            mount.warn("ignored: a writable mount also gets the disks that the host mounts later");
+            None
+        }
         _ => None,
     };
     Some(mount)

@@ -9,6 +9,7 @@ pub mod disks;
 mod fill;
 mod identity;
 mod image_root;
+pub mod interruption;
 
 use std::fs::File;
 use std::io;

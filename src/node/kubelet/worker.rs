@@ -18,6 +18,7 @@ mod volume_state;
 
 use crate::context::Context;
 use crate::dirs::PodDirs;
+use crate::docker::interruption;
 use crate::manager::{PodView, PodViews};
 use crate::observe::PendingRefresh;
 use crate::plan::{Action, Plan, StartFailure, VolumePhase, plan_pod};
@@ -210,11 +211,21 @@ impl Worker {
     async fn refresh(&mut self) {
         let uid = pod::uid(&self.memory.pod).to_owned();
         let (observer, known) = (&mut self.memory.observer, &mut self.memory.exit_context);
+        let before = interruption::is_requested(&self.memory.pod).then(|| observer.state.clone());
         match observer
             .observe(&self.context.runtime, &uid, &self.due, known)
             .await
         {
             Ok(()) => {
+                if let Some(before) = &before {
+                    let before = self.memory.is_observed.then_some(before);
+                    interruption::mark(
+                        &self.memory.pod,
+                        before,
+                        &mut observer.state,
+                        &known.killed,
+                    );
+                }
                 let instances = &observer.state.instances;
                 known
                     .killed

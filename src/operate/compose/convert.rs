@@ -21,6 +21,7 @@ mod resolver;
 mod secrets;
 mod security;
 mod storage;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod traefik;

@@ -145,6 +145,8 @@ pub struct ClusterFacts {
     pub internal_networks: BTreeMap<String, String>,
     /// The claims in the project's namespace by name, each with its [`keys::COMPOSE_SOURCE`] or an empty text.
     pub claims: BTreeMap<String, String>,
+    /// The project's Deployments and StatefulSets, apart from those that keep exiting with 0. No guess turns these into Jobs.
+    pub servers: BTreeSet<String>,
 }
 
 /// The objects of a project, and what the user should know about them.

@@ -1,6 +1,6 @@
 //! Looks up what a conversion needs to know: the home node, its files, and the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
@@ -12,7 +12,7 @@ use sampan_client::ListParams;
 use sampan_types::keys;
 use serde_json::Value;
 
-use super::api::{CLAIM, has_pool_address, label};
+use super::api::{CLAIM, has_pool_address, label, workload_of};
 use super::docker::DockerState;
 use super::docker_images::with_built_images;
 use super::error::{CommandError, Result};
@@ -187,12 +187,50 @@ impl Session {
                 .iter()
                 .map(|claim| (claim.name().to_owned(), source(claim)))
                 .collect(),
+            servers: servers(
+                &self.workloads().await?,
+                &self.pods().await?,
+                k8s_openapi::jiff::Timestamp::now().as_second(),
+            ),
         };
         Ok(Facts {
             cluster: Some(cluster),
             ..path_facts(project, &survey.options, survey.is_at_home())
         })
     }
+}
+
+/// The workloads that are deployed as servers, and do not just repeat a task.
+fn servers(workloads: &[Value], pods: &[Value], now: i64) -> BTreeSet<String> {
+    // A server that reboots have stopped also has the exit code 0, but its runs are long.
+    const SHORT_RUN_SECONDS: i64 = 60;
+    let is_short = |start: Option<i64>, end: Option<i64>| {
+        let run = start.zip(end);
+        run.is_some_and(|(start, end)| (end - start).abs() < SHORT_RUN_SECONDS)
+    };
+    let repeats = |status: &Value| {
+        let ends = [
+            status.at("state.terminated"),
+            status.at("lastState.terminated"),
+        ];
+        let end = ends
+            .into_iter()
+            .find(|end| !end.is_null())
+            .unwrap_or(&Value::Null);
+        let is_between_runs = !status.has("state.running")
+            || (is_short(end.time("startedAt"), end.time("finishedAt"))
+                && is_short(status.time("state.running.startedAt"), Some(now)));
+        status.int("restartCount") >= 2 && end["exitCode"] == 0 && is_between_runs
+    };
+    let is_server = |workload: &&Value| {
+        let mut own = pods
+            .iter()
+            .filter(|pod| workload_of(pod) == workload.name());
+        workload["kind"] != "Job"
+            && !own.any(|pod| pod.list("status.containerStatuses").iter().any(repeats))
+    };
+    let servers = workloads.iter().filter(is_server);
+    servers.map(|workload| workload.name().to_owned()).collect()
 }
 
 fn has_public_address(node: &Value) -> bool {
@@ -278,4 +316,33 @@ fn read_files(path: &Path, relative: &Path, files: &mut Vec<FileContent>) -> Opt
         bytes,
     });
     Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_workload_that_keeps_exiting_with_0_is_no_server() {
+        let workloads = [json!({"kind": "StatefulSet", "metadata": {"name": "seed"}})];
+        let start = "1970-01-01T00:00:00Z";
+        for (state, exit_code, now, is_server) in [
+            ("running", 0, 600, true),
+            ("running", 0, 1, false),
+            ("waiting", 1, 600, true),
+            ("waiting", 0, 600, false),
+        ] {
+            let last = json!({"terminated": {"exitCode": exit_code, "startedAt": start, "finishedAt": start}});
+            let status = json!({"restartCount": 5, "state": {state: {"startedAt": start}}, "lastState": last});
+            let pod = json!({"metadata": {"labels": {keys::COMPOSE_SERVICE: "seed"}}, "status": {"containerStatuses": [status]}});
+            let found = servers(&workloads, &[pod], now);
+            assert_eq!(
+                found.contains("seed"),
+                is_server,
+                "{state} {exit_code} {now}"
+            );
+        }
+    }
 }

@@ -224,7 +224,14 @@ impl Observation {
             // Many apps exit until their database accepts connections.
             let max_restarts = MAX_RESTARTS + i64::from(!workload.depends_on.is_empty());
             if status.int("restartCount") >= max_restarts {
-                return Some(Health::Failed(format!("keeps exiting with code {code}")));
+                let advice = if code == 0 {
+                    " (to run it once, give it `restart: \"no\"`)"
+                } else {
+                    ""
+                };
+                return Some(Health::Failed(format!(
+                    "keeps exiting with code {code}{advice}"
+                )));
             }
             return Some(Health::Pending(
                 format!("exited with code {code}, restarting"),

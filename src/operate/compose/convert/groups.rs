@@ -6,6 +6,7 @@ use sampan_types::keys;
 use serde_json::{Value, json};
 
 use super::context::{Context, NamedService};
+use super::tasks::{self, Role};
 use crate::model::Condition;
 use crate::plan::Dependency;
 
@@ -55,6 +56,11 @@ impl Group<'_> {
             .iter()
             .filter_map(|member| member.depends_on.get(service.name));
         dependencies.any(|dependency| dependency.condition == condition)
+    }
+
+    /// Whether it is a Job that only an exit of its own ends.
+    pub fn is_set_up(&self) -> bool {
+        self.members.len() == 1 && role(self.owner) == Role::SetUp
     }
 
     /// Returns the Pod's restart policy, and warns of each member that has asked for another.
@@ -242,44 +248,26 @@ fn stated_restart(service: NamedService) -> Option<Restart> {
     }
 }
 
-/// Tells tasks from servers. A server must not become a Job, which the first clean shutdown of its node would complete.
+/// Returns the policy that the service gets. A server must not become a plain Job, which the first clean shutdown of its node would complete.
 fn effective_restart(service: NamedService) -> Restart {
     let stated = stated_restart(service);
-    let conditions = conditions_on(service);
-    if conditions.contains(&Condition::ServiceCompletedSuccessfully) {
-        return stated.unwrap_or(Restart::Never);
+    match role(service) {
+        Role::Server => Restart::Always,
+        // If it is a server after all, it may fail at a boot only because its database is not up yet.
+        Role::SetUp if tasks::has_image_ports(service) => stated.unwrap_or(Restart::OnFailure {
+            max_retries: i32::MAX,
+        }),
+        Role::SetUp | Role::Task => stated.unwrap_or(Restart::Never),
     }
+}
 
-    let is_server = !conditions.is_empty()
-        || !service.ports.is_empty()
-        || !service.expose.is_empty()
-        || service
-            .healthcheck
-            .as_ref()
-            .is_some_and(|check| !check.disable)
-        || service
-            .labels
-            .keys()
-            .any(|label| label.contains(".routers."))
-        || service
-            .context
-            .options
-            .hosts
-            .iter()
-            .any(|host| host.service == service.name);
-    let has_command = service.command.is_some() || service.entrypoint.is_some();
-    // A command of nothing but options configures the image's own program.
-    let first_word = service
-        .entrypoint
-        .iter()
-        .chain(&service.command)
-        .flatten()
-        .next();
-    let is_task =
-        !is_server && has_command && !first_word.is_some_and(|word| word.starts_with('-'));
-    match stated {
-        Some(Restart::Never) => Restart::Never,
-        _ if is_task => stated.unwrap_or(Restart::Never),
-        _ => Restart::Always,
+fn role(service: NamedService) -> Role {
+    let conditions = conditions_on(service);
+    match stated_restart(service) {
+        Some(Restart::Always) => Role::Server,
+        Some(Restart::Never) => Role::Task,
+        _ if conditions.contains(&Condition::ServiceCompletedSuccessfully) => Role::Task,
+        _ if conditions.contains(&Condition::ServiceHealthy) => Role::Server,
+        _ => tasks::guess_role(service, !conditions.is_empty()),
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::hmac;
+use sampan_kubelet::docker::interruption::{INTERRUPTED, REPORT_INTERRUPTIONS};
 use sampan_types::keys;
 use serde_json::{Value, json};
 
@@ -72,6 +73,9 @@ impl<'a> Draft<'a> {
         let mut spec = self.pod_spec();
         let containers = self.add_containers(&mut spec);
         self.annotate_versions();
+        if self.group.is_set_up() {
+            self.annotate(REPORT_INTERRUPTIONS, "true".to_owned());
+        }
         let address = resolver::join_networks(&mut self);
         self.supporting.extend(address);
         let (kind, object) = self.controller(self.template(spec));
@@ -196,6 +200,7 @@ impl<'a> Draft<'a> {
                 "backoffLimit": retries,
                 "completions": count,
                 "parallelism": count,
+                "podFailurePolicy": (policy == "Never" && self.group.is_set_up()).then(ignore_interruptions),
                 "podReplacementPolicy": "Failed",
             });
             (WorkloadKind::Job, "Job", spec)
@@ -225,6 +230,16 @@ impl<'a> Draft<'a> {
         object["spec"] = compact(spec);
         (kind, object)
     }
+}
+
+/// Returns the policy by which a Job replaces a Pod that a reboot, a drain or a power cut has ended.
+fn ignore_interruptions() -> Value {
+    const KILLED: i32 = 128 + 9;
+    const UNKNOWN: i32 = 255;
+    json!({"rules": [
+        {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [KILLED, INTERRUPTED, UNKNOWN]}},
+        {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
+    ]})
 }
 
 /// Returns the draft that has a service's container.

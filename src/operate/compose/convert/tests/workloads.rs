@@ -26,6 +26,92 @@ fn the_kind_follows_from_data_and_restart() {
     }
 }
 
+/// A project whose `app` depends on `first`, which runs an image with the command `redis-server`.
+fn with_dependent(keys: &str, app_keys: &str, image_ports: &[u16]) -> Case {
+    let mut case = Case::new(&format!(
+        "services: {{first: {{{keys}}}, app: {{image: b, restart: always, depends_on: [first], {app_keys}}}}}"
+    ));
+    let image = case.facts.images.entry("a".into()).or_default();
+    image.tcp_ports = image_ports.to_vec();
+    image.command.get_or_insert_default().cmd = vec!["redis-server".into()];
+    case
+}
+
+#[test]
+fn a_dependency_is_a_job_unless_something_shows_it_to_be_a_server() {
+    for (keys, app_keys, image_ports, kind) in [
+        ("image: a, command: seed", "", &[][..], Job),
+        ("image: a, entrypoint: seed", "", &[6379], Job),
+        ("image: a, command: seed, restart: on-failure", "", &[], Job),
+        (
+            "image: a, command: seed",
+            "environment: [MODE=first]",
+            &[],
+            Job,
+        ),
+        ("image: shop/db-migrate:1", "", &[], Job),
+        ("image: a", "", &[], Deployment),
+        ("image: a, command: --verbose", "", &[], Deployment),
+        (
+            "image: a, command: redis-server --save 1",
+            "",
+            &[6379],
+            Deployment,
+        ),
+        (
+            "image: a, command: serve, expose: [80]",
+            "",
+            &[],
+            Deployment,
+        ),
+        (
+            "image: a, command: serve",
+            "environment: [DB_HOST=first]",
+            &[],
+            Deployment,
+        ),
+        (
+            "image: a, command: serve",
+            "environment: ['DB=sql://me@first/a']",
+            &[],
+            Deployment,
+        ),
+        (
+            "image: a, command: serve",
+            "environment: ['DB=first:5432']",
+            &[],
+            Deployment,
+        ),
+        (
+            "image: a, command: serve",
+            "network_mode: 'service:first'",
+            &[],
+            Deployment,
+        ),
+    ] {
+        let plan = with_dependent(keys, app_keys, image_ports).plan();
+        assert_eq!(plan.workloads[0].kind, kind, "{keys} {app_keys}");
+    }
+}
+
+#[test]
+fn a_guessed_job_outlasts_a_reboot_and_a_deployed_server_stays() {
+    for (image_ports, policy, action) in [
+        (&[][..], "Never", json!("Ignore")),
+        (&[80], "OnFailure", json!(null)),
+    ] {
+        let mut case = with_dependent("image: a, command: seed", "", image_ports);
+        let job = case.plan().workloads[0].object["spec"].clone();
+        assert_eq!(job["template"]["spec"]["restartPolicy"], policy);
+        assert_eq!(job["podFailurePolicy"]["rules"][0]["action"], action);
+        let annotations = &job["template"]["metadata"]["annotations"];
+        assert_eq!(annotations["docker.sampan.io/report-interruptions"], "true");
+
+        case.cluster().servers.insert("first".into());
+        assert_eq!(case.plan().workloads[0].kind, Deployment);
+    }
+}
+
 #[test]
 fn a_shared_pod_starts_in_order_and_after_its_dependencies() {
     let plan = Case::new(

@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hickory_proto::op::Query;
+use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -16,7 +16,7 @@ use sampan_client::nodes::annotation;
 use sampan_types::keys;
 
 use crate::aliases::{hides_service, is_valid_alias};
-use crate::answer::{Reply, addresses};
+use crate::answer::{Answer, Reply, addresses};
 use crate::name::below;
 use crate::records::{Records, ServiceKind};
 
@@ -155,6 +155,35 @@ pub(crate) fn answer(query: &Query, client: &DockerClient, records: &Records) ->
         .flat_map(|service| addresses_of(service, client, records));
     let found = Vec::from_iter(found);
     (!found.is_empty()).then(|| addresses(query, &found, records))
+}
+
+/// Answers for a name of the cluster that lacks its last labels, such as `SERVICE.NAMESPACE`.
+///
+/// These clients have `ndots:1`, with which musl tries no search domain for a name that has a dot.
+pub(crate) fn complete(query: &Query, client: &DockerClient, records: &Records) -> Option<Reply> {
+    if query.name.iter().count() < 2 {
+        return None;
+    }
+    let searches = [vec![client.namespace.as_str(), "svc"], vec!["svc"], vec![]];
+    searches.into_iter().find_map(|labels| {
+        let labels = query
+            .name
+            .iter()
+            .chain(labels.into_iter().map(str::as_bytes));
+        let mut whole = query.clone();
+        whole.name = Name::from_labels(labels.chain(records.domain.iter())).ok()?;
+
+        let found = answer(&whole, client, records).map(Answer::Reply);
+        let Answer::Reply(mut reply) =
+            found.unwrap_or_else(|| crate::answer::answer(&whole, records))
+        else {
+            return None;
+        };
+        for record in &mut reply.answers {
+            record.name = query.name.clone();
+        }
+        (reply.code == ResponseCode::NoError && reply.chase.is_none()).then_some(reply)
+    })
 }
 
 /// Returns the name as the program gave it, and the namespace of the search domain if it has one.

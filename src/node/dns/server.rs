@@ -232,8 +232,8 @@ impl Server {
             Ok(question) => question,
             Err(reply) => return Step::Done(reply),
         };
+        let client = client.filter(|_| self.is_synced.load(Ordering::Acquire));
         if let Some(client) = client
-            && self.is_synced.load(Ordering::Acquire)
             && let Some(reply) = docker::answer(&question.query, client, &self.records())
         {
             return Step::Done(question.reply(shuffled(reply)));
@@ -242,10 +242,17 @@ impl Server {
             Answer::Reply(reply) if reply.chase.is_none() => {
                 Step::Done(question.reply(shuffled(reply)))
             }
-            Answer::Forward => match self.cached(&question) {
-                Some(reply) => Step::Done(question.relay(reply)),
-                None => Step::Forward(Box::new(question)),
-            },
+            Answer::Forward => {
+                if let Some(client) = client
+                    && let Some(reply) = docker::complete(&question.query, client, &self.records())
+                {
+                    return Step::Done(question.reply(shuffled(reply)));
+                }
+                match self.cached(&question) {
+                    Some(reply) => Step::Done(question.relay(reply)),
+                    None => Step::Forward(Box::new(question)),
+                }
+            }
             Answer::Reply(_) => Step::Forward(Box::new(question)),
         }
     }

@@ -3,6 +3,7 @@
 use crate::pod;
 use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
 use parking_lot::Mutex;
+use sampan_types::keys;
 pub use sampan_util::resolv_conf::ResolvConf as Resolv;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -102,10 +103,13 @@ fn cluster(pod: &Pod, names: &ClusterDnsConfig, host: Resolv) -> Resolv {
     for search in host.searches {
         push_new(&mut searches, search);
     }
+    // As under Docker, an outside name is tried as written first. With Docker's own 0, musl would not search at all.
+    let is_on_docker_network = pod::annotation(pod, keys::DOCKER_NETWORKS).is_some();
+    let ndots = if is_on_docker_network { 1 } else { 5 };
     Resolv {
         servers: names.cluster_dns.clone(),
         searches,
-        options: vec!["ndots:5".to_owned()],
+        options: vec![format!("ndots:{ndots}")],
     }
 }
 
@@ -220,6 +224,20 @@ mod tests {
                 options: vec!["ndots:5".into()],
             }
         );
+    }
+
+    #[test]
+    fn a_pod_on_a_docker_network_tries_outside_names_as_written_first() {
+        let names = ClusterDnsConfig {
+            cluster_dns: vec!["10.43.0.10".into()],
+            cluster_domain: "cluster.local".into(),
+        };
+        let own = json!({"options": [{"name": "ndots", "value": "3"}]});
+        for (config, expected) in [(json!({}), "ndots:1"), (own, "ndots:3")] {
+            let mut pod = pod_of(json!({"containers": [], "dnsConfig": config}));
+            pod.metadata.annotations = Some([(keys::DOCKER_NETWORKS.into(), "a".into())].into());
+            assert_eq!(for_pod(&pod, &names, parse("")).0.options, [expected]);
+        }
     }
 
     #[test]

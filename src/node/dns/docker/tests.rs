@@ -151,3 +151,30 @@ fn a_service_has_a_limited_number_of_names() {
     );
     assert_eq!(docker.holders("app").count(), MAX_NAMES);
 }
+
+#[test]
+fn a_name_of_the_cluster_needs_no_search_domain() {
+    let mut records = records();
+    records.set_namespace("other");
+    let client = DockerClient {
+        address: [10, 42, 0, 9].into(),
+        namespace: "edge".into(),
+        service: "front".into(),
+        networks: vec!["proxy".into()],
+    };
+    for (name, kind, expected) in [
+        ("app.other.", RecordType::A, Some("10.43.0.5")),
+        ("App.other.svc.", RecordType::A, Some("10.43.0.5")),
+        ("app.other.", RecordType::AAAA, Some("")),
+        ("nothing.other.", RecordType::A, None),
+        ("news.example.org.", RecordType::A, None),
+        ("mine.", RecordType::A, None),
+    ] {
+        let query = Query::query(Name::from_ascii(name).unwrap(), kind);
+        let found = complete(&query, &client, &records).map(|reply| {
+            assert!(reply.answers.iter().all(|record| record.name == query.name));
+            String::from_iter(reply.answers.iter().map(|record| record.data.to_string()))
+        });
+        assert_eq!(found.as_deref(), expected, "{name} {kind}");
+    }
+}

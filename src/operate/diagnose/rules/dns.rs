@@ -70,6 +70,9 @@ pub(super) fn search_wildcard(reader: &Reader<'_>, pod: &Value) -> Option<String
     let mut options = pod.list("spec.dnsConfig.options").iter();
     let is_searching = ["", "ClusterFirst"].contains(&pod.text("spec.dnsPolicy"))
         && pod.at("spec.hostNetwork") != true
+        && pod
+            .annotation(sampan_types::keys::DOCKER_NETWORKS)
+            .is_none()
         && !options.any(|option| option["name"] == "ndots");
     reader.facts.local.as_ref().filter(|_| is_searching)?;
 

@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_types::keys;
 use serde_json::Value;
 
+use super::snippet;
 use crate::class::Dialect;
 use crate::compile::Compiler;
 use crate::fields::{Document, Field};
@@ -77,10 +78,12 @@ pub(crate) fn is_restricting(key: &str, value: &str) -> bool {
         .iter()
         .any(|word| value.eq_ignore_ascii_case(word))
         && !name.contains("allow");
+    let is_inert = name == "server-snippets" && snippet::only_passes_headers(value);
     // However the name is misspelled, such a value refers to a Middleware or a TLSOption.
     (value.contains("@kubernetescrd") || RESTRICTING.iter().any(|word| name.contains(word)))
         && !HARMLESS.iter().any(|start| name.starts_with(start))
         && !is_switched_off
+        && !is_inert
 }
 
 /// Whether a controller that does not know our annotations or ingress-nginx's would serve this more openly.

@@ -133,6 +133,21 @@ async fn what_may_restrict_and_is_not_carried_out_closes_its_routes() {
         ),
         ("nginx.ingress.kubernetes.io/proxy-buffering", "off", false),
         (
+            "nginx.ingress.kubernetes.io/server-snippets",
+            "location / { proxy_set_header Upgrade $http_upgrade; }",
+            false,
+        ),
+        (
+            "nginx.ingress.kubernetes.io/server-snippets",
+            "location / { proxy_set_header Upgrade $http_upgrade; deny all; }",
+            true,
+        ),
+        (
+            "nginx.ingress.kubernetes.io/server-snippet",
+            "proxy_set_header Upgrade $http_upgrade;",
+            true,
+        ),
+        (
             "traefik.ingress.kubernetes.io/router.tls.certresolver",
             "le",
             false,

@@ -2,6 +2,7 @@
 
 mod flags;
 mod list;
+mod user;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
@@ -38,13 +39,14 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             flags::advice_for(name)
         );
     };
-    let invocation = Invocation {
+    let mut invocation = Invocation {
         action,
         arguments,
         files: load_options(matches)?,
     };
     invocation
-        .run()
+        .find_user()
+        .and_then(|()| invocation.run())
         .map_err(|error| anyhow::anyhow!(sampan_util::chain(&*error)))
 }
 

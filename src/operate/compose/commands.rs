@@ -36,6 +36,7 @@ mod testing;
 mod up;
 mod update_marker;
 mod updates;
+mod user;
 mod versions;
 
 use std::sync::{Arc, OnceLock};

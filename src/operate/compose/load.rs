@@ -24,6 +24,7 @@ mod select;
 mod short;
 #[cfg(test)]
 mod tests;
+mod user;
 mod words;
 mod yaml;
 
@@ -31,7 +32,8 @@ use std::path::PathBuf;
 
 pub use self::config::Config;
 use self::context::Context;
-pub use self::context::MAX_FILE_BYTES;
+pub use self::context::{MAX_FILE_BYTES, PipeCache};
+pub use self::user::{User, describing};
 use crate::diagnostic::{Diagnostic, Diagnostics};
 use crate::model::{Project, StringMap};
 
@@ -43,10 +45,13 @@ pub struct LoadOptions {
     /// The absolute working directory.
     pub working_dir: PathBuf,
     pub environment: StringMap,
+    /// Whom `$USER`, `$HOME` and the like describe if they are root's.
+    pub user: User,
     /// `--file`, where `-` stands for `stdin`.
     pub files: Vec<PathBuf>,
     /// Standard input, if a file is `-`. One byte more than [`MAX_FILE_BYTES`] is enough.
     pub stdin: Vec<u8>,
+    pub pipes: PipeCache,
     /// `--env-file`.
     pub env_files: Vec<PathBuf>,
     /// `--project-directory`.

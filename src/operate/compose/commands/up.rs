@@ -13,7 +13,7 @@ use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
-use super::{Choices, PullPolicy, Session, hidden_files, originals, record, refuse, run};
+use super::{Choices, PullPolicy, Session, hidden_files, originals, record, refuse, run, user};
 use crate::model::{Project, StringMap};
 use crate::plan::{ClaimSource, Facts, Plan, Workload};
 
@@ -180,6 +180,11 @@ impl Session {
             &survey.record,
             &survey.options,
             project,
+        );
+        user::remember(
+            &mut plan.namespace_object,
+            &survey.record,
+            &options.environment,
         );
         Ok((plan, facts))
     }

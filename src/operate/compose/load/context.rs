@@ -1,9 +1,10 @@
 //! The state of one load: its diagnostics, its limits and its access to files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{LoadOptions, Result};
 use crate::diagnostic::{Diagnostic, Diagnostics, Location};
@@ -121,14 +122,11 @@ impl<'a> Context<'a> {
     }
 
     fn read_text(&self, path: &Path) -> io::Result<String> {
-        let mut bytes = Vec::new();
-        if path == STDIN {
-            bytes.clone_from(&self.options.stdin);
+        let bytes = if path == STDIN {
+            self.options.stdin.clone()
         } else {
-            File::open(path)?
-                .take(MAX_FILE_BYTES + 1)
-                .read_to_end(&mut bytes)?;
-        }
+            self.options.pipes.read(path)?
+        };
         if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err(io::Error::other(format!(
                 "it is larger than {} MiB",
@@ -141,6 +139,28 @@ impl<'a> Context<'a> {
             return Err(io::Error::other("it contains NUL bytes; save it as UTF-8"));
         }
         Ok(text.replace("\r\n", "\n"))
+    }
+}
+
+/// What was read from pipes, as with `--env-file <(…)`. Clones share it, since a command loads its project more than once.
+#[derive(Clone, Debug, Default)]
+pub struct PipeCache(Arc<Mutex<BTreeMap<PathBuf, Vec<u8>>>>);
+
+impl PipeCache {
+    /// Reads a file or a pipe, up to one byte more than the limit.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = cache.get(path) {
+            return Ok(bytes.clone());
+        }
+        let file = File::open(path)?;
+        let is_regular = file.metadata()?.is_file();
+        let mut bytes = Vec::new();
+        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+        if !is_regular {
+            cache.insert(path.to_owned(), bytes.clone());
+        }
+        Ok(bytes)
     }
 }
 

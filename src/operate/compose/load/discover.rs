@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::context::{Context, STDIN, Scope};
 use super::dotenv::VariableFile;
 use super::node::{Map, Node};
-use super::{LoadOptions, Result, interpolate, paths};
+use super::{LoadOptions, Result, interpolate, paths, user};
 use crate::diagnostic::Diagnostic;
 use crate::model::StringMap;
 
@@ -79,11 +79,7 @@ pub fn project(context: &mut Context) -> Result<(Scope, Vec<PathBuf>)> {
 }
 
 fn process_variables(options: &LoadOptions) -> StringMap {
-    let mut variables = options.environment.clone();
-    match paths::owner_home(&variables) {
-        Some(home) => variables.insert("HOME".into(), home),
-        None => variables.remove("HOME"),
-    };
+    let mut variables = user::environment(&options.environment, &options.user);
     // sudo drops PWD, which files use in bind mounts.
     variables
         .entry("PWD".into())

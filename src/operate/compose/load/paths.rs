@@ -10,7 +10,8 @@ use crate::model::{Project, StringMap};
 
 pub const WINDOWS_PATH: &str = "a path with a Windows drive letter does not exist on Linux";
 
-const ROOT_HOME: &str = "/root";
+pub const ROOT_HOME: &str = "/root";
+const HOME_FIELD: usize = 5;
 
 /// Removes `.`, `..` and extra slashes, without following links.
 pub fn clean(path: impl AsRef<Path>) -> PathBuf {
@@ -79,17 +80,18 @@ pub fn owner_home(environment: &StringMap) -> Option<String> {
         Some(user) if home.is_none_or(|home| home == ROOT_HOME) => environment
             .get("SUDO_HOME")
             .cloned()
-            .or_else(|| home_of(user)),
+            .or_else(|| passwd_field(user, HOME_FIELD)),
         _ => home.cloned(),
     }
 }
 
-fn home_of(user: &str) -> Option<String> {
+/// A field of the user's line in `/etc/passwd`, counted from 0.
+pub fn passwd_field(user: &str, field: usize) -> Option<String> {
     let passwd = std::fs::read_to_string("/etc/passwd").ok()?;
     let entry = passwd
         .lines()
         .find(|line| line.split(':').next() == Some(user))?;
-    entry.split(':').nth(5).map(str::to_owned)
+    entry.split(':').nth(field).map(str::to_owned)
 }
 
 /// Warns of bind mounts whose data `sudo docker compose` may have put into root's home.

@@ -152,3 +152,24 @@ fn under_sudo_home_is_the_owners() {
             .contains("home directory")
     );
 }
+
+#[test]
+fn a_pipe_reads_the_same_at_every_load() {
+    use std::io::Write as _;
+    use std::os::fd::AsRawFd as _;
+
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(b"TAG=7\n").unwrap();
+    drop(writer);
+    let options = crate::load::LoadOptions {
+        working_dir: "/srv/app".into(),
+        files: vec!["-".into()],
+        stdin: "services: {web: {image: 'a:${TAG}'}}".into(),
+        env_files: vec![format!("/proc/self/fd/{}", reader.as_raw_fd()).into()],
+        ..Default::default()
+    };
+    for options in [options.clone(), options] {
+        let project = crate::load::load(&options).unwrap().project;
+        assert_eq!(project.services["web"].image.as_deref(), Some("a:7"));
+    }
+}

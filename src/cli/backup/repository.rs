@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_backup::Capture;
 use sampan_client::Client;
 use sampan_config::{Settings, units};
@@ -26,6 +26,7 @@ use super::{Action, first_line, path_argument, relative, size};
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print;
+use crate::time::Period;
 use crate::volume::console::Terminal;
 use crate::volume::warn_of_uncovered;
 
@@ -46,6 +47,19 @@ const KEEP: [(&str, &str); 3] = [
 const PAUSE_LIMITS: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_mins(10);
 
+/// The value of one of [`KEEP`]: a count, or the time that it covers.
+fn snapshot_count(name: &str, text: &str) -> Result<u32, &'static str> {
+    let covering = |period: Period| match name {
+        "keep-daily" => period.days(),
+        "keep-weekly" => period.days().map(|days| days.div_ceil(7)),
+        _ => period.rest.is_zero().then_some(period.months),
+    };
+    let count = text.trim().parse().ok();
+    count
+        .or_else(|| covering(Period::parse(text)?))
+        .ok_or("expected a number, or a time such as '6 months' or 1y")
+}
+
 pub(super) fn subcommands() -> [Command; 3] {
     let keep = KEEP.map(|(name, default)| {
         let help = format!(
@@ -55,7 +69,7 @@ pub(super) fn subcommands() -> [Command; 3] {
         Arg::new(name)
             .long(name)
             .value_name("COUNT")
-            .value_parser(value_parser!(u32))
+            .value_parser(move |text: &str| snapshot_count(name, text))
             .help(help)
     });
     let pause = |text: &str| {
@@ -63,9 +77,10 @@ pub(super) fn subcommands() -> [Command; 3] {
         parsed.ok_or("expected a duration from 1ms to 10m, such as 5s")
     };
     let days = |text: &str| {
-        units::count_of(Duration::from_hours(24), text)
+        let days = text.trim().parse().ok();
+        days.or_else(|| Period::parse(text)?.days())
             .filter(|days| *days > 0)
-            .ok_or("expected whole days, such as 30 or 4w")
+            .ok_or("expected whole days, such as 30, 4w or '6 months'")
     };
     let setup = local_command(Action::Setup.name(), SERVER_OPTIONS)
         .about("Choose where backups go, and take them on a schedule from now on")

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::{Arg, ArgGroup, ArgMatches, Command};
+use jiff::civil::Time;
 
 use sampan_client::{Client, crd};
 use sampan_config::units;
@@ -15,6 +16,7 @@ use super::{Action, NAME, flag};
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::print::say;
+use crate::time;
 
 const ALL: &str = "all";
 const IF_NEEDED: &str = "if-needed";
@@ -24,15 +26,9 @@ const DAY: &str = "DAY";
 const TIME: &str = "HH:MM";
 const REMOTE_SITES: &str = "remote-sites";
 const OFF: &str = "off";
-const FULL_DAYS: [&str; 7] = [
-    "monday",
-    "tuesday",
-    "wednesday",
-    "thursday",
-    "friday",
-    "saturday",
-    "sunday",
-];
+/// The `am` of `sun 4 am`.
+const HALF: &str = "AM|PM";
+const EXPECTED_TIME: &str = "expected a time such as 04:00 or 4am";
 
 pub(super) fn commands() -> [Command; 2] {
     let seconds = |text: &str| {
@@ -47,19 +43,12 @@ pub(super) fn commands() -> [Command; 2] {
         .default_value("15m")
         .value_parser(seconds)
         .help("Time that each step may take, such as a drain or a boot");
-    let day = |text: &str| {
-        let text = text.to_ascii_lowercase();
-        let mut days = DAYS.into_iter().zip(FULL_DAYS);
-        let found = days.find(|(short, full)| text == *short || text == *full);
-        found
-            .map(|(short, _)| short.to_owned())
-            .ok_or("expected a day such as sun")
+    let day = |text: &str| match time::weekday(text) {
+        Some(number) => Ok(DAYS[number]),
+        None if text.eq_ignore_ascii_case(OFF) => Ok(OFF),
+        None => Err("expected a day such as sun, or off"),
     };
-    let time = |text: &str| {
-        crate::time::time_of_day(text)
-            .filter(|time| time.second() == 0)
-            .ok_or("expected a time such as 04:00 or 4am")
-    };
+    let time = |text: &str| start_time(text).map(|_| text.to_owned());
 
     let reboot = local_command(Action::Reboot.name(), SERVER_OPTIONS)
         .about("Drain, reboot and check one machine at a time; stop at the first failure")
@@ -83,11 +72,11 @@ pub(super) fn commands() -> [Command; 2] {
         .args([
             Arg::new(DAY)
                 .value_parser(day)
-                .requires(TIME)
-                .help("The day of the week, such as sun"),
+                .help("The day of the week, such as sun, or off"),
             Arg::new(TIME)
                 .value_parser(time)
                 .help("The start, in the servers' time zone"),
+            Arg::new(HALF).hide(true).help("The rest of the time"),
             flag(REMOTE_SITES, "Include the nodes of remote sites").requires(DAY),
             flag(OFF, "Turn the window off").conflicts_with(DAY),
             timeout,
@@ -126,19 +115,41 @@ pub(super) async fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     command::follow(&client, &id, |line| say(line)).await
 }
 
+fn start_time(text: &str) -> Result<Time, &'static str> {
+    let time = time::time_after_day(text).filter(|time| time.second() == 0);
+    time.ok_or(EXPECTED_TIME)
+}
+
+/// The window that the arguments set, if they set one.
+fn typed_window(matches: &ArgMatches) -> anyhow::Result<Option<Window>> {
+    let Some(&day) = matches.get_one::<&str>(DAY) else {
+        return Ok(None);
+    };
+    let words = [TIME, HALF].map(|id| matches.get_one::<String>(id).cloned());
+    let time = Vec::from_iter(words.into_iter().flatten()).join(" ");
+    if day == OFF {
+        anyhow::ensure!(
+            time.is_empty() && !matches.get_flag(REMOTE_SITES),
+            "off takes no time and no --{REMOTE_SITES}"
+        );
+        return Ok(None);
+    }
+    Ok(Some(Window {
+        day: day.to_owned(),
+        time: start_time(&time).map_err(anyhow::Error::msg)?,
+        remote_sites: matches.get_flag(REMOTE_SITES),
+        timeout_seconds: *matches.get_one(TIMEOUT).context("no timeout")?,
+        ..Window::default()
+    }))
+}
+
 pub(super) async fn window(matches: &ArgMatches) -> anyhow::Result<()> {
+    let window = typed_window(matches)?;
     let settings = connection::settings(matches)?;
     let client = Client::new(Arc::new(connection::admin(&settings, "node")?));
-    if let Some(day) = matches.get_one::<String>(DAY) {
-        let window = Window {
-            day: day.clone(),
-            time: *matches.get_one(TIME).context("no time")?,
-            remote_sites: matches.get_flag(REMOTE_SITES),
-            timeout_seconds: *matches.get_one(TIMEOUT).context("no timeout")?,
-            ..Window::default()
-        };
-        command::set_window(&client, Some(window)).await?;
-    } else if matches.get_flag(OFF) {
+    if window.is_some() {
+        command::set_window(&client, window).await?;
+    } else if matches.get_flag(OFF) || matches.get_one(DAY) == Some(&OFF) {
         command::set_window(&client, None).await?;
     }
 
@@ -147,4 +158,39 @@ pub(super) async fn window(matches: &ArgMatches) -> anyhow::Result<()> {
         None => say("reboot window: off"),
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn typed(words: &str) -> Option<String> {
+        let [_, command] = commands();
+        let words = ["reboot-window"].into_iter().chain(words.split(' '));
+        let window = typed_window(&command.try_get_matches_from(words).ok()?).ok()?;
+        Some(window.map_or(OFF.to_owned(), |window| {
+            format!("{} {}", window.day, window.time)
+        }))
+    }
+
+    #[test]
+    fn a_window_is_read_whole_or_refused() {
+        for (texts, expected) in [
+            (
+                "tues 4 am|Tuesday 0400|tue 04:00|tuesdays 4",
+                Some("tue 04:00:00"),
+            ),
+            ("sun 4:30 PM|sun 1630", Some("sun 16:30:00")),
+            ("sat 12 am", Some("sat 00:00:00")),
+            ("off|OFF", Some("off")),
+            (
+                "sun|s 4am|sun 16 pm|sun 4pm am|sun 04:00 UTC|sun 04:00:30|off 4am|sun 2500",
+                None,
+            ),
+        ] {
+            for text in texts.split('|') {
+                assert_eq!(typed(text).as_deref(), expected, "{text}");
+            }
+        }
+    }
 }

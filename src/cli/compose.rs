@@ -2,6 +2,7 @@
 
 mod flags;
 mod list;
+mod ps;
 mod user;
 
 use std::ffi::OsString;
@@ -464,35 +465,7 @@ impl Invocation<'_> {
             return rows.iter().map(|row| json!(row).to_string()).collect();
         }
 
-        let mut table = vec![
-            [
-                "NAME", "SERVICE", "IMAGE", "STATUS", "RESTARTS", "NODE", "PORTS",
-            ]
-            .map(str::to_owned),
-        ];
-        for row in rows {
-            let status = match (row.state, row.health) {
-                (ContainerState::Exited, _) => format!("exited ({})", row.exit_code),
-                (state, "") => state.to_string(),
-                (state, health) => format!("{state} ({health})"),
-            };
-            let image = match row.image.split_once('@') {
-                Some((name, _)) if print::is_terminal() && !self.flag("no-trunc") => {
-                    name.to_owned()
-                }
-                _ => row.image,
-            };
-            table.push([
-                row.name,
-                row.service,
-                image,
-                status,
-                row.restarts.to_string(),
-                row.node,
-                row.ports,
-            ]);
-        }
-        print::table(&table)
+        ps::table(rows, self.flag("no-trunc"))
     }
 }
 

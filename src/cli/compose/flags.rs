@@ -251,7 +251,10 @@ fn ps() -> Command {
         flag("quiet", "Print only the names of the Pods").short('q'),
         flag("services", "Print only the names of the services"),
         format(["table", "json"]).short('o').alias("output"),
-        flag("no-trunc", "Show the digests of images too"),
+        flag(
+            "no-trunc",
+            "Show the names of the Pods and the digests of images too, and cut nothing",
+        ),
     ])
 }
 

@@ -130,6 +130,8 @@ pub struct FileContent {
 /// What the cluster has.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterFacts {
+    /// Whether the project has had its first `up`.
+    pub has_project: bool,
     /// Whether a LoadBalancer Service gets an address of its own.
     pub has_address_pool: bool,
     /// Whether the built-in ingress is enabled.

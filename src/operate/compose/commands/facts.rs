@@ -170,6 +170,7 @@ impl Session {
             address_ranges: info
                 .ok()
                 .map(|info| [info.cluster_cidrs, info.service_cidrs].concat()),
+            has_project: !survey.record.is_null(),
             has_address_pool: survey.has_address_pool,
             has_ingress: classes
                 .iter()

@@ -103,3 +103,12 @@ fn an_unreadable_secret_is_not_empty() {
         "/run/secrets/key"
     );
 }
+
+#[test]
+fn only_the_first_up_warns_of_files_outside_volumes() {
+    let mut case = Case::web("restart: always");
+    case.assert_warned("outside its volumes");
+    case.cluster().has_project = true;
+    let warnings = case.plan().warnings;
+    assert!(!format!("{warnings:?}").contains("outside its volumes"));
+}

@@ -122,11 +122,13 @@ impl Host {
     }
 }
 
-/// Starts a DNS server that knows `nas.lan` and `db`, both as the laptop, and denies all other names.
+/// Starts a DNS server that knows `nas.lan` and `db`, both as the laptop, has a wildcard below `wild.test`, and denies all other names.
 fn serve_dns(directory: &Path, laptop: &Namespace) -> Ended {
     let address = &laptop.address;
     let path = directory.display();
-    let zone = format!("@ 5 SOA ns admin 1 60 60 60 5\nnas.lan 5 A {address}\ndb 5 A {address}\n");
+    let zone = format!(
+        "@ 5 SOA ns admin 1 60 60 60 5\nnas.lan 5 A {address}\ndb 5 A {address}\n*.wild.test 5 A 192.0.2.99\n"
+    );
     let config = format!(
         "server:\n  rundir: {path}\n  listen: {address}@53\ndatabase:\n  storage: {path}\n\
         log:\n  - target: stderr\n    any: error\nzone:\n  - domain: .\n    file: {path}/zone\n"

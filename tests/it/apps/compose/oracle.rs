@@ -102,7 +102,10 @@ impl<'a> Run<'a> {
             host,
             engine,
             directory: format!("{engine:?}-{scenario}"),
-            variables: format!("NODE={} LAPTOP={}", host.node.address, host.laptop.address),
+            variables: format!(
+                "ENGINE={engine:?} NODE={} LAPTOP={}",
+                host.node.address, host.laptop.address
+            ),
         }
     }
 

@@ -156,6 +156,11 @@ fn a_service_has_a_limited_number_of_names() {
 fn a_name_of_the_cluster_needs_no_search_domain() {
     let mut records = records();
     records.set_namespace("other");
+    let service = json!({
+        "metadata": {"namespace": "other", "name": "app"},
+        "spec": {"clusterIP": "10.43.0.5", "ports": [{"port": 80, "protocol": "TCP"}]},
+    });
+    records.set_service(&from_value(service).unwrap());
     let client = DockerClient {
         address: [10, 42, 0, 9].into(),
         namespace: "edge".into(),

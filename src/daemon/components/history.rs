@@ -11,6 +11,7 @@ use crate::server::ServerHost;
 const CLUSTER: &[&str] = &[
     "watch apps daemonsets,deployments,statefulsets",
     "watch batch cronjobs",
+    "watch - events",
     "create,patch apiextensions.k8s.io customresourcedefinitions uptimehistories.history.sampan.io",
     "get,create,update history.sampan.io uptimehistories",
 ];

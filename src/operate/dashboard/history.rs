@@ -5,6 +5,7 @@
 
 pub mod recorder;
 mod resource;
+mod restarts;
 #[cfg(test)]
 mod tests;
 pub(crate) mod view;
@@ -61,6 +62,9 @@ struct AppHistory {
     since: i64,
     /// The time before `since`, the oldest first. What no period covers is unknown.
     periods: Vec<Period>,
+    /// The oldest first. Up to 0.6 there were none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    restarts: Vec<restarts::Restarts>,
 }
 
 /// A span of time, with the seconds that an app spent in each state. It has one state, unless it was merged.
@@ -262,7 +266,7 @@ impl History {
                 object,
                 state: Some(state),
                 since: now,
-                periods: Vec::new(),
+                ..AppHistory::default()
             });
         }
     }

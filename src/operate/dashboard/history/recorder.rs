@@ -2,17 +2,19 @@
 
 use std::convert::Infallible;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Event, Pod};
 use sampan_client::client::target_of;
 use sampan_client::{Client, Error, Informers, ListParams, Resource};
 use sampan_diagnose::Source;
 use sampan_util::Shutdown;
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::resource::{self, UptimeHistory};
 
@@ -22,6 +24,8 @@ const MIN_POLL: Duration = Duration::from_secs(30);
 const MAX_POLL: Duration = Duration::from_secs(120);
 /// The pause after a check is this many times its duration, so that a busy cluster is checked less often.
 const PAUSE_FACTOR: u32 = 50;
+/// A crash loop shortens the pause to this fraction.
+const CRASH_DIVISOR: u32 = 6;
 /// While all is well and no Pod changes, checks are up to this far apart. Only a fault that no Pod shows waits for one.
 const MAX_QUIET_POLL: Duration = Duration::from_secs(130);
 /// With more seconds than this between two checks, or with a negative number, the time between them is unknown.
@@ -45,13 +49,15 @@ pub async fn run(client: Client, source: Source, stop: Shutdown) {
     let source = source.redacted(crate::redaction::redact);
     let work = async {
         wait_for_an_app(&client, stop.child()).await;
+        let informers = Informers::new(client.clone(), stop.child());
+        let crashes = watch_crash_loops(&informers);
         sleep(SETTLE).await;
 
         let mut budget = WriteBudget::new(Instant::now());
         let mut last_error = String::new();
         loop {
             // What was not stored is given up, and becomes unknown time.
-            let Err(error) = record(&client, &source, &mut budget).await;
+            let Err(error) = record(&client, &source, &crashes, &mut budget).await;
             if error.to_string() != last_error {
                 tracing::warn!(%error, "cannot record the history of the apps; retrying");
                 last_error = error.to_string();
@@ -82,14 +88,33 @@ async fn wait_for_an_app(client: &Client, watches: Shutdown) {
     watches.trigger();
 }
 
+/// Signals each back-off of a container. A crash loop that is repaired soon would fall between two checks.
+fn watch_crash_loops(informers: &Informers) -> Arc<Notify> {
+    let crashes = Arc::new(Notify::new());
+    let sender = Arc::clone(&crashes);
+    let events = informers.lister_with::<Event>(None, ListParams::fields("reason=BackOff"));
+    events.on_later_change(move |_| sender.notify_one());
+    crashes
+}
+
+/// Sleeps for `pause`, or for a fraction of it if a container backs off. Returns whether one has.
+async fn wait(pause: Duration, crashes: &Notify) -> bool {
+    let shortest = pause / CRASH_DIVISOR;
+    sleep(shortest).await;
+    timeout(pause - shortest, crashes.notified()).await.is_ok()
+}
+
 /// Goes on from the stored history, until the first error.
 async fn record(
     client: &Client,
     source: &Source,
+    crashes: &Notify,
     budget: &mut WriteBudget,
 ) -> Result<Infallible, RecordError> {
     let mut stored = UptimeHistory::load(client).await?;
+    stored.update_crd(client).await?;
     let mut history = stored.status.clone();
+    let mut last_apps = Vec::new();
     let mut last_check = resource::confirmed_until(client)
         .await?
         .max(history.last_change());
@@ -107,6 +132,8 @@ async fn record(
             let now = time.as_second();
             let has_gap = !is_continuous || !(0..=MAX_STEP).contains(&(now - last_check));
             history.observe(&list, has_gap.then_some(last_check), now);
+            history.keep_restarts(&last_apps, &list.apps, now);
+            last_apps.clone_from(&list.apps);
             last_check = now;
 
             if history != stored.status && budget.take(Instant::now()) {
@@ -121,17 +148,18 @@ async fn record(
             }
         }
         is_continuous = list.is_complete;
-        sleep(pause).await;
+        let mut has_crashed = wait(pause, crashes).await;
 
         let is_quiet = list.is_complete
             && list.problems.is_empty()
             && list.in_progress.is_empty()
             && history == stored.status;
         while is_quiet
+            && !has_crashed
             && started.elapsed() + pause <= MAX_QUIET_POLL
             && hash_of_pods(client).await? == pods
         {
-            sleep(pause).await;
+            has_crashed = wait(pause, crashes).await;
         }
     }
 }

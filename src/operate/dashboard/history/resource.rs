@@ -45,8 +45,9 @@ impl CustomResource for UptimeHistory {
         let period = object(
             json!({"from": seconds, "to": seconds, "up": seconds, "degraded": seconds, "down": seconds, "stopped": seconds}),
         );
+        let restarts = object(json!({"time": seconds, "count": seconds}));
         let app = object(
-            json!({"object": reference, "state": state, "since": seconds, "periods": array(period)}),
+            json!({"object": reference, "state": state, "since": seconds, "periods": array(period), "restarts": array(restarts)}),
         );
         let incident = object(json!({
             "key": text, "critical": flag, "cause": text, "affects": array(reference), "from": seconds, "to": seconds, "endedUnseen": flag,
@@ -59,6 +60,14 @@ impl UptimeHistory {
     /// Empty if none is stored yet.
     pub(super) async fn load(client: &Client) -> Result<Self, Error> {
         Ok(client.get_opt(None, NAME).await?.unwrap_or_default())
+    }
+
+    /// Brings the CRD of a stored history up to date. That of an earlier release would drop the newer fields.
+    pub(super) async fn update_crd(&self, client: &Client) -> Result<(), Error> {
+        if self.metadata.resource_version.is_some() {
+            crd::define::<Self>(client).await?;
+        }
+        Ok(())
     }
 
     /// Fails if the stored object has changed since it was loaded.

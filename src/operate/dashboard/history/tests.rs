@@ -231,6 +231,27 @@ fn a_full_history_fits_in_one_object() {
 }
 
 #[test]
+fn the_restarts_of_a_replaced_pod_count_for_30_days() {
+    let with = |restarts| {
+        [App {
+            restarts,
+            ..app("web", Up)
+        }]
+    };
+    let mut history = recorded(&[(0, Up)]);
+    let before = history.clone();
+    history.keep_restarts(&with(2), &with(5), START);
+    assert_eq!(history, before);
+
+    for hour in 0..20 {
+        history.keep_restarts(&with(5), &with(0), START + hour * HOUR);
+    }
+    let shown = |now| history.view("", now, now, 0)["apps"][0].int("earlierRestarts");
+    assert_eq!([shown(START + DAY), shown(START + 31 * DAY)], [100, 0]);
+    assert_eq!(history.apps[0].restarts.len(), 8);
+}
+
+#[test]
 fn a_day_of_flapping_costs_few_writes() {
     let start = tokio::time::Instant::now();
     let mut budget = WriteBudget::new(start);

@@ -54,7 +54,7 @@ impl History {
             let days = (0..DAYS).map(|day| app.seconds(first_day + day * DAY, DAY, confirmed, now));
             let steps = (1..=HOUR / STEP).rev();
             let hour = steps.map(|step| app.seconds(now - step * STEP, STEP, confirmed, now));
-            json!({"object": app.object, "days": Vec::from_iter(days), "hour": Vec::from_iter(hour)})
+            json!({"object": app.object, "days": Vec::from_iter(days), "hour": Vec::from_iter(hour), "earlierRestarts": app.restarts_since(first_day)})
         });
 
         let is_shown = |incident: &&Incident| {

@@ -126,13 +126,20 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
             };
             Ok(Diagnosis::new(subject, no_access(&error), Vec::new()))
         }
-        (Ok(access), Ok(Some(target))) => target.diagnose(&access.source).await,
+        (Ok(access), Ok(Some(target))) => {
+            let source = match &target {
+                Target::Object(subject) => access.source.asking(&subject.name),
+                _ => access.source,
+            };
+            target.diagnose(&source).await
+        }
         (Ok(access), Ok(None)) => {
             let namespace = namespace.filter(|_| !matches.get_flag(ALL_NAMESPACES));
-            let overview = access
-                .source
-                .overview(namespace.map_or("", |one| one))
-                .await;
+            let source = match &app {
+                Some(name) => access.source.asking(name),
+                None => access.source,
+            };
+            let overview = source.overview(namespace.map_or("", |one| one)).await;
             let selected = match &app {
                 Some(name) => overview.of_app(name),
                 None => Some(overview),

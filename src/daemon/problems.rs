@@ -14,13 +14,16 @@ use sampan_cluster::ha::members::{MemberList, MemberView};
 use sampan_cluster::ha::store::MemberStore;
 use sampan_diagnose::facts::Fact;
 use sampan_diagnose::{Failure, Query, Source};
+use sampan_ingress::traffic::PROBE_USER_AGENT;
 use sampan_net::health::Health;
+use sampan_network::policy::DROPS_METRIC;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::controlplane::ControlPlane;
 
 const MAX_LOG_BYTES: usize = 64 << 10;
+const MAX_METRICS_BYTES: usize = 4 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `client` needs the rules that [`sampan_diagnose::problems`] exports.
@@ -54,6 +57,13 @@ pub(crate) fn source_with_logs(plane: &ControlPlane, client: Client) -> Source {
             } if relay.own_node().is_some() => {
                 Box::pin(connect(reader.clone(), namespace, pod, port))
             }
+            Query::FrontPage {
+                namespace,
+                pod,
+                port,
+                is_tls,
+            } => Box::pin(front_page(Arc::clone(&relay), namespace, pod, port, is_tls)),
+            Query::PolicyDrops(node) => Box::pin(policy_drops(Arc::clone(&relay), node)),
             _ => Box::pin(log(Arc::clone(&relay), reader.clone(), query)),
         }
     };
@@ -88,6 +98,27 @@ async fn connect(client: Client, namespace: String, pod: String, port: i64) -> F
     }
 }
 
+async fn front_page(
+    relay: Arc<Relay>,
+    namespace: String,
+    pod: String,
+    port: i64,
+    is_tls: bool,
+) -> Fact {
+    let scheme = if is_tls { "https" } else { "http" };
+    let port = port.to_string();
+    let status = relay.pod_front_page((&namespace, &pod), scheme, &port, PROBE_USER_AGENT);
+    let status = status.await.map_err(sampan_client::Error::from)?;
+    Ok(status.as_u16().into())
+}
+
+/// The lines of a node's metrics that count what NetworkPolicies have dropped.
+async fn policy_drops(relay: Arc<Relay>, node: String) -> Fact {
+    let metrics = kubelet_text(&relay, &node, "/metrics", MAX_METRICS_BYTES).await?;
+    let lines = metrics.split_inclusive('\n');
+    Ok(String::from_iter(lines.filter(|line| line.starts_with(DROPS_METRIC))).into())
+}
+
 async fn log(relay: Arc<Relay>, client: Client, query: Query) -> Fact {
     let Query::Log {
         namespace,
@@ -107,8 +138,18 @@ async fn log(relay: Arc<Relay>, client: Client, query: Query) -> Fact {
     let path = format!(
         "/containerLogs/{namespace}/{pod}/{container}?previous={previous}&tailLines={lines}&limitBytes={MAX_LOG_BYTES}"
     );
+    Ok(kubelet_text(&relay, &node, &path, MAX_LOG_BYTES)
+        .await?
+        .into())
+}
 
-    let response = relay.kubelet_request(&node, http::Method::GET, &path, Bytes::new());
+async fn kubelet_text(
+    relay: &Relay,
+    node: &str,
+    path: &str,
+    max_bytes: usize,
+) -> Result<String, Failure> {
+    let response = relay.kubelet_request(node, http::Method::GET, path, Bytes::new());
     let response = response.await.map_err(sampan_client::Error::from)?;
     let status = response.status();
     if !status.is_success() {
@@ -117,10 +158,9 @@ async fn log(relay: Arc<Relay>, client: Client, query: Query) -> Fact {
             format!("node {node} responded with {status}"),
         ));
     }
-    let body =
-        axum::body::to_bytes(axum::body::Body::new(response.into_body()), MAX_LOG_BYTES).await;
+    let body = axum::body::to_bytes(axum::body::Body::new(response.into_body()), max_bytes).await;
     let body = body.map_err(|error| Failure::Unreachable(error.to_string()))?;
-    Ok(String::from_utf8_lossy(&body).into())
+    Ok(String::from_utf8_lossy(&body).into_owned())
 }
 
 async fn members(store: Option<Arc<MemberStore>>) -> Fact {

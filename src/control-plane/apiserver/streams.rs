@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::header::{CONNECTION, USER_AGENT};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Limited};
 use parking_lot::{Mutex, MutexGuard};
@@ -232,6 +233,29 @@ impl Relay {
             .await
             .map_err(Status::internal)?;
         Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
+    }
+
+    /// The status of `GET /` at a port of a Pod. It takes the way of the Pod's `proxy`, and fails in the same words.
+    pub async fn pod_front_page(
+        &self,
+        (namespace, name): (&str, &str),
+        scheme: &str,
+        port: &str,
+        user_agent: &'static str,
+    ) -> Result<http::StatusCode, Status> {
+        let pod = self.parsed("pods", namespace, name);
+        let backend = location::pod_backend(&pod, scheme, port)?;
+        let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
+
+        let mut request = Request::new(sampan_net::empty());
+        *request.uri_mut() = upgrade::url(&format!("{backend}/"))?;
+        for (header, value) in [(USER_AGENT, user_agent), (CONNECTION, "close")] {
+            let value = http::HeaderValue::from_static(value);
+            request.headers_mut().insert(header, value);
+        }
+        let response = self.client(node, Backend::Workload)?.send(request).await;
+        let response = response.map_err(|error| forward::unreachable(&error))?;
+        Ok(response.status())
     }
 
     /// GETs a path from a node's kubelet.

@@ -1,4 +1,4 @@
-//! Notifications and the metric of problems, on the leader; and the report of a lost quorum, on every server.
+//! Notifications, the metric of problems and the periodic check of web ports, on the leader; and the report of a lost quorum, on every server.
 
 use std::sync::Arc;
 
@@ -22,7 +22,10 @@ const STATE: &[&str] = &[
     "list certificates.k8s.io certificatesigningrequests",
     "get,create,update notify.sampan.io notificationstates",
 ];
-const TARGETS: &[&str] = &["list,watch - secrets sampan-notify"];
+const TARGETS: &[&str] = &[
+    "list,watch - secrets sampan-notify",
+    "create,patch - configmaps sampan-http-checks",
+];
 
 pub(super) const COMPONENT: Component = Component {
     name: "notify",

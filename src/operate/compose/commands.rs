@@ -38,6 +38,7 @@ mod update_marker;
 mod updates;
 mod user;
 mod versions;
+mod web_ports;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -3,9 +3,10 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::kind::Subject;
+use crate::kind::{Kind, Subject};
 use crate::problems::{Problem, Severity};
 use crate::report::{Diagnosis, Finding, Layer, Overview};
+use crate::web::Verdict;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -29,6 +30,8 @@ pub struct App {
     /// The name of its project or release, or else the subject's; for a Pod that an operator has made, the name of its owner.
     pub name: String,
     pub state: AppState,
+    /// Whether a health check or the answer of a web port can show that it works. Without, an app that is up just runs.
+    pub has_evidence: bool,
     /// The [key](crate::problems::Problem::key) of its worst problem.
     pub problem: Option<String>,
     /// Of all containers of its current Pods.
@@ -77,7 +80,7 @@ impl Overview {
                 .any(is_own)
         };
         let has_cause = |diagnosis: &Diagnosis, problem: &Problem| {
-            problem.detail.starts_with(&diagnosis.finding.cause)
+            diagnosis.problem.as_ref() == Some(&problem.key)
         };
         let concerns = |problem: &Problem| {
             problem.apps.iter().any(|app| app == name)
@@ -119,18 +122,31 @@ impl Overview {
             "works, but has a problem"
         } else if apps.iter().any(|app| app.state == AppState::Starting) {
             "has not shown yet that it works"
-        } else {
+        } else if apps.iter().any(|app| app.has_evidence) || apps.iter().all(is_job) {
             "is healthy"
+        } else {
+            "is running"
         };
+        let unclear = self.checks.iter();
+        let unclear = unclear.filter(|check| check.verdict != Verdict::Works);
+        let remarks = String::from_iter(unclear.map(|check| format!("; {check}")));
 
         let doubtful = self
             .diagnoses
             .iter()
             .find(|diagnosis| diagnosis.is_partial)
             .cloned();
-        self.healthy = doubtful.unwrap_or_else(|| verdict(Layer::None, format!("{name} {state}")));
+        self.healthy =
+            doubtful.unwrap_or_else(|| verdict(Layer::None, format!("{name} {state}{remarks}")));
+        let answers = self.checks.iter().map(ToString::to_string);
+        self.healthy.finding.evidence.extend(answers);
         Some(self)
     }
+}
+
+/// Whether it is judged by how its runs end.
+fn is_job(app: &App) -> bool {
+    [Kind::CronJob, Kind::Job].contains(&app.subject.kind)
 }
 
 fn verdict(layer: Layer, text: String) -> Diagnosis {

@@ -69,6 +69,15 @@ pub enum Query {
         port: i64,
         is_tls: bool,
     },
+    /// The status that a Pod's web port gives for `GET /`. Unlike [`Self::PodRoot`], it is waited for, and has no body.
+    FrontPage {
+        namespace: String,
+        pod: String,
+        port: i64,
+        is_tls: bool,
+    },
+    /// A node's metrics, for what NetworkPolicies have dropped. Unlike [`Self::KubeletMetrics`], the notifier reads it.
+    PolicyDrops(String),
     /// A request from this machine.
     Probe(Probe),
     /// A DNS lookup on this machine.
@@ -98,7 +107,9 @@ impl Query {
             Self::Readyz => "/readyz?verbose".to_owned(),
             Self::ReadyzCheck(name) => format!("/readyz/{}", encoded(name)),
             Self::Members => "/sampan/v1/members".to_owned(),
-            Self::KubeletMetrics(node) => object(Kind::Node, "", node) + "/proxy/metrics",
+            Self::KubeletMetrics(node) | Self::PolicyDrops(node) => {
+                object(Kind::Node, "", node) + "/proxy/metrics"
+            }
             Self::KubeletSummary(node) => object(Kind::Node, "", node) + "/proxy/stats/summary",
             Self::Log {
                 namespace,
@@ -152,6 +163,12 @@ impl Query {
                 pod,
                 port,
                 is_tls,
+            }
+            | Self::FrontPage {
+                namespace,
+                pod,
+                port,
+                is_tls,
             } => format!(
                 "{}/{}:{}:{port}/proxy/",
                 list(Kind::Pod, namespace),
@@ -188,6 +205,7 @@ impl Query {
             self,
             Self::Members
                 | Self::KubeletMetrics(_)
+                | Self::PolicyDrops(_)
                 | Self::KubeletSummary(_)
                 | Self::Log { .. }
                 | Self::Port { .. }
@@ -211,11 +229,14 @@ impl fmt::Display for Query {
             Self::ReadyzCheck(name) => write!(out, "the health check {name}"),
             Self::Members => out.write_str("the Raft members"),
             Self::KubeletMetrics(node) => write!(out, "the components of node {node}"),
+            Self::PolicyDrops(node) => write!(out, "the dropped packets of node {node}"),
             Self::KubeletSummary(node) => write!(out, "the disk usage of node {node}"),
             Self::Log { pod, container, .. } | Self::RecentLog { pod, container, .. } => {
                 write!(out, "the log of {pod}/{container}")
             }
-            Self::Port { pod, port, .. } | Self::PodRoot { pod, port, .. } => {
+            Self::Port { pod, port, .. }
+            | Self::PodRoot { pod, port, .. }
+            | Self::FrontPage { pod, port, .. } => {
                 write!(out, "port {port} of Pod {pod}")
             }
             Self::Named(kind, name) => write!(out, "{kind} {name} in other namespaces"),
@@ -277,6 +298,8 @@ pub struct Facts {
     pub local: Option<LocalNode>,
     /// Inside a server, where no probe is sent and only objects are read.
     pub is_passive: bool,
+    /// The name of the app or workload whose web ports get a request.
+    pub asked: Option<String>,
     pub responses: BTreeMap<Query, Fact>,
     pub(crate) indexes: Indexes,
     pub(crate) ingress_hosts: HostIndex,

@@ -22,11 +22,12 @@ use crate::json::Json as _;
 use crate::kind::{Kind, Subject, SubjectError};
 use crate::probe::{self, Prober};
 use crate::problems::ProblemList;
-use crate::reader::{Need, Pending};
+use crate::reader::{Need, Pending, Reader};
 use crate::relay::Relay;
 use crate::report::{Diagnosis, Overview};
 use crate::rules;
 use crate::url::Url;
+use crate::web::{PortCheck, Survey};
 
 const MAX_IN_FLIGHT: usize = 64;
 /// Responses that arrive within this are evaluated together.
@@ -52,6 +53,8 @@ pub struct Source {
     /// Probes that reached a listener. A dashboard must not repeat them: databases ban hosts that keep speaking HTTP.
     open_ports: Mutex<BTreeMap<Query, Fact>>,
     prober: Prober,
+    /// See [`Facts::asked`].
+    asked: Option<String>,
 }
 
 impl Source {
@@ -85,6 +88,7 @@ impl Source {
             timeout,
             open_ports: Mutex::default(),
             prober: Prober::default(),
+            asked: None,
         }
     }
 
@@ -97,16 +101,45 @@ impl Source {
             timeout: crate::in_process::TIMEOUT,
             open_ports: Mutex::default(),
             prober: Prober::default(),
+            asked: None,
         }
     }
 
-    /// Lets a component reach Pods, by responding to [`Query::Log`] and [`Query::Port`]. It must then show only what a
+    /// Lets a component reach Pods, by responding to [`Query::Log`], [`Query::Port`], [`Query::PolicyDrops`] and
+    /// [`Query::FrontPage`]. It must then show only what a
     /// [`Problem`](crate::problems::Problem) serializes.
     pub fn with_pods(mut self, pods: ServerRoutes) -> Self {
         if let Backend::InProcess(server) = &mut self.backend {
             server.pods = Some(Relay::new(pods));
         }
         self
+    }
+
+    /// Lets a diagnosis send one request to each web port of the app or workload of this name.
+    pub fn asking(mut self, name: &str) -> Self {
+        self.asked = Some(name.to_owned());
+        self
+    }
+
+    /// Sends only the requests that [`Self::asking`] allows.
+    pub async fn check_web_ports(&self, namespace: &str) -> Vec<PortCheck> {
+        self.gather(|facts, pending| {
+            let reader = Reader::new(facts, pending, namespace);
+            (
+                false,
+                rules::answers::request(&reader, namespace, |_| false),
+            )
+        })
+        .await
+    }
+
+    /// The web ports of all apps. `None` if the workloads cannot be read.
+    pub async fn web_ports(&self) -> Option<Survey> {
+        self.gather(|facts, pending| {
+            let reader = Reader::new(facts, pending, "");
+            (false, rules::web_ports::survey(&reader))
+        })
+        .await
     }
 
     /// The problems of the whole cluster, one for each cause.
@@ -216,6 +249,7 @@ impl Source {
                 server: self.server.clone(),
                 local: self.local.clone(),
                 is_passive: matches!(self.backend, Backend::InProcess(_)),
+                asked: self.asked.clone(),
                 responses,
                 ..Facts::default()
             };
@@ -263,6 +297,13 @@ impl Source {
                 _ => self.scan_disk().await,
             };
         };
+        if matches!(query, Query::FrontPage { .. }) {
+            // The body may never end, as that of a camera.
+            let limit = self.timeout.saturating_mul(probe::RESPONSE_FACTOR);
+            let response = timeout(limit, transport.stream_path(&path)).await;
+            response.map_err(|_| Failure::Timeout(limit))??;
+            return Ok(http::StatusCode::OK.as_u16().into());
+        }
         let ports = || self.open_ports.lock();
         let is_port = matches!(query, Query::Port { .. });
         if is_port {

@@ -1,5 +1,5 @@
 //! Facts for a component inside the server. It reads objects and the server's own health, and reaches Pods only if it
-//! is given a way to. It reads no Secret and sends no request to an app.
+//! is given a way to. It reads no Secret, and its rules send no request to an app.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -65,8 +65,12 @@ impl InProcess {
 
     pub(crate) async fn fetch(&self, query: Query, digests: Option<&Digests>) -> Fact {
         // These have no digest. The list expires instead.
-        if let (Query::Log { .. } | Query::Port { .. }, Some(pods)) = (&query, &self.pods) {
-            return pods.fetch(query).await;
+        match (&query, &self.pods) {
+            (Query::Log { .. } | Query::Port { .. } | Query::PolicyDrops(_), Some(pods)) => {
+                return pods.fetch(query).await;
+            }
+            (Query::FrontPage { .. }, Some(pods)) => return pods.send(query).await,
+            _ => {}
         }
         let response = self.request(&query).await;
         if let Some(digests) = digests {

@@ -24,6 +24,7 @@ mod rules;
 #[cfg(test)]
 mod tests;
 mod url;
+pub mod web;
 
 pub use facts::{Failure, LocalNode, Query};
 pub use gather::Source;

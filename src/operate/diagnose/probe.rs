@@ -25,7 +25,7 @@ use crate::url::Url;
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 const MAX_BODY_CHARS: usize = 300;
 /// An application gets this many timeouts to respond.
-const RESPONSE_FACTOR: u32 = 3;
+pub(crate) const RESPONSE_FACTOR: u32 = 3;
 /// A dashboard polls every few seconds.
 const FAILURE_TTL: Duration = Duration::from_secs(5);
 const RESPONSE_TTL: Duration = Duration::from_secs(30);

@@ -46,8 +46,9 @@ pub const CLUSTER_RULES: &[&str] = &[
     "get,list helm.cattle.io helmchartconfigs,helmcharts",
 ];
 /// The same in the namespace `kube-system`.
-pub const KUBE_SYSTEM_RULES: &[&str] =
-    &["get - configmaps sampan-backup,sampan-certificates,sampan-ingress,sampan-lost-writes"];
+pub const KUBE_SYSTEM_RULES: &[&str] = &[
+    "get - configmaps sampan-backup,sampan-certificates,sampan-http-checks,sampan-ingress,sampan-lost-writes",
+];
 /// The same in the namespace `kube-node-lease`.
 pub const NODE_LEASE_RULES: &[&str] = &["get,list coordination.k8s.io leases"];
 

@@ -152,6 +152,20 @@ impl<'a> Reader<'a> {
         })
     }
 
+    /// Whether any rule waits for a fact.
+    pub(crate) fn is_waiting(&self) -> bool {
+        !self.pending.borrow().is_empty()
+    }
+
+    /// For a finding that harms nothing: a remark if the user has named the object, and else a note, which hides no cause.
+    pub(crate) fn remark(&self, kind: Kind, object: &Value, finding: Finding) -> Option<Finding> {
+        if self.is_subject(kind, object) {
+            return Some(finding.warning().intended());
+        }
+        self.note(finding.cause);
+        None
+    }
+
     pub(crate) fn record_gap(&self, query: Query, need: Need, failure: &Failure) -> MissingFact {
         // A user who is confined to a namespace still gets a verdict on what is in it.
         let is_own = matches!(&query, Query::Get(_, namespace, _) | Query::List(_, namespace) if *namespace == self.namespace);

@@ -47,6 +47,12 @@ impl Relay {
         fact.unwrap_or(Err(Failure::Timeout(TIMEOUT)))
     }
 
+    /// Sends a request whose response is not cached.
+    pub(crate) async fn send(&self, query: Query) -> Fact {
+        let response = timeout(TIMEOUT, (self.routes)(query)).await;
+        response.unwrap_or(Err(Failure::Timeout(TIMEOUT)))
+    }
+
     fn refresh(&self, query: Query) -> watch::Receiver<Option<Fact>> {
         let now = Instant::now();
         let mut entries = self.entries.lock();

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::json::Json;
 use crate::kind::{Subject, SubjectError};
 use crate::problems::{ProblemList, Severity};
+use crate::web::PortCheck;
 
 const MAX_LINE: usize = 1000;
 /// Unicode's annotation marks, which are meant for internal use. They enclose [`private`] text until it is printed.
@@ -215,6 +216,8 @@ pub struct Diagnosis {
     pub url: Option<crate::Url>,
     /// The cause without the parts that must not leave the cluster.
     pub public_cause: String,
+    /// The [key](crate::problems::Problem::key) of the problem that an overview lists it under.
+    pub problem: Option<String>,
 }
 
 impl Diagnosis {
@@ -232,6 +235,7 @@ impl Diagnosis {
             is_partial: false,
             url: None,
             public_cause,
+            problem: None,
         }
     }
 
@@ -350,6 +354,8 @@ pub struct Overview {
     /// The verdict if none is unhealthy.
     pub healthy: Diagnosis,
     pub list: ProblemList,
+    /// The web ports that got a request.
+    pub checks: Vec<PortCheck>,
 }
 
 impl Overview {

@@ -1,6 +1,7 @@
 //! One small rule per cause, in one table per kind. Within a table, causes come before their symptoms.
 
 mod affinity;
+pub(crate) mod answers;
 mod apps;
 mod backup;
 mod behind;
@@ -40,17 +41,20 @@ mod routes;
 mod scaling;
 mod scheduling;
 pub(crate) mod service;
+mod spare_ports;
 mod suspects;
 mod traffic;
 mod units;
 mod update;
 mod url;
 mod volume;
+pub(crate) mod web_ports;
 mod workload;
 
 use sampan_types::keys;
 use serde_json::Value;
 
+pub(crate) use self::grouping::key_of;
 use crate::facts::{Facts, Failure, Query};
 use crate::json::{Json, join, plain};
 use crate::kind::{Kind, SUBJECTS, Subject};
@@ -148,6 +152,12 @@ pub(crate) fn diagnose(facts: &Facts, pending: &Pending, subject: &Subject) -> D
             }
         }
     });
+    if finding.is_none()
+        && let Some(finding) = answers::of_workload(&reader, subject)
+    {
+        // Its severity is settled: that the Pods are ready does not show that they serve.
+        return reader.conclude(Some(subject.clone()), Some(finding), String::new());
+    }
     conclude(reader, subject.clone(), finding)
 }
 
@@ -249,15 +259,39 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
         harm::judge(&reader, forecast.subject.as_ref(), &mut forecast.finding);
         forecast.fails()
     });
-    let all = diagnoses.iter().filter(|one| one.fails());
-    let mut list = grouping::list(&reader, namespace, all.chain(&forecasts));
+    let mut group = |diagnoses: &mut [Diagnosis]| {
+        let failing = diagnoses.iter_mut().filter(|diagnosis| diagnosis.fails());
+        grouping::list(&reader, namespace, failing.chain(&mut forecasts))
+    };
+    let mut list = group(&mut diagnoses);
+
+    let mut checks = Vec::new();
+    if healthy.is_healthy() {
+        // The port of an app with a known fault has nothing to add.
+        let is_broken = |workload: &Subject| {
+            let mut all = list.problems.iter().chain(&list.in_progress);
+            all.any(|problem| {
+                problem.severity == Severity::Critical && problem.affects.contains(workload)
+            })
+        };
+        checks = answers::request(&reader, namespace, is_broken);
+        let findings = answers::findings(&reader, namespace, &checks, is_broken);
+        if !findings.is_empty() {
+            diagnoses.extend(
+                findings.into_iter().map(|finding| {
+                    Diagnosis::new(finding.path.first().cloned(), finding, Vec::new())
+                }),
+            );
+            list = group(&mut diagnoses);
+        }
+    }
     let is_unread = |one: &Diagnosis| one.finding.listing.key.as_deref() == Some("api");
     list.is_complete = healthy.is_healthy()
         && !diagnoses.iter().any(is_unread)
         && cluster::require_members(&reader).is_ok();
     list.unchecked = unchecked;
     if list.is_complete {
-        list.apps = apps::list(&reader, namespace, &diagnoses, &list);
+        list.apps = apps::list(&reader, namespace, &diagnoses, &list, &checks);
     }
 
     if let Some(first) = list.problems.first().filter(|_| healthy.is_healthy()) {
@@ -276,6 +310,7 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
         diagnoses,
         healthy,
         list,
+        checks,
     }
 }
 

@@ -50,6 +50,7 @@ pub async fn run(
     tokio::select! {
         () = notify => {}
         () = gauge.refresh_on_scrapes(&source) => {}
+        () = crate::http_check::run(&client, &source) => {}
         () = stop.wait() => {}
     }
     gauge.clear();

@@ -11,6 +11,7 @@ mod delivery;
 mod error;
 pub mod excerpt;
 mod http;
+mod http_check;
 pub mod kinds;
 pub mod ledger;
 mod message;

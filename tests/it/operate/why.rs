@@ -52,6 +52,7 @@ scenarios! {
         wrong_target_port => network::target_port,
         blocked_by_a_network_policy => network::policy,
         ingress_to_a_missing_service => network::ingress,
+        web_port_that_does_not_answer => network::web_port,
         requests_and_urls => network::requests,
         other_kinds => workloads::other_kinds,
         restricted_kubeconfig => components::restricted,

@@ -88,7 +88,7 @@ fn without_token(protocols: &HeaderValue) -> Option<HeaderValue> {
     (!kept.is_empty()).then_some(kept)
 }
 
-fn unreachable(error: &client::ClientError) -> Status {
+pub(super) fn unreachable(error: &client::ClientError) -> Status {
     tracing::info!(%error, "failed to reach a proxy backend");
     Status::new(
         Reason::ServiceUnavailable,

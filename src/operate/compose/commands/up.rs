@@ -59,7 +59,11 @@ struct Steps<'a> {
 impl Session {
     /// Returns the lines of the summary.
     pub async fn up(&self, project: &Project, options: &UpOptions) -> Result<Vec<String>> {
-        Ok(self.bring_up(project, options).await?.0)
+        let (summary, _) = self.bring_up(project, options).await?;
+        if !options.dry_run {
+            self.warn_of_failing_ports().await;
+        }
+        Ok(summary)
     }
 
     /// Returns the lines of the summary, and the workload of [`UpOptions::one_off`].

@@ -6,13 +6,14 @@ use sampan_types::app::AppKind;
 use serde_json::Value;
 
 use super::grouping::{Grouping, key_of, maker};
-use super::{certificates, container, cronjob, harm, node, workload};
+use super::{answers, certificates, container, cronjob, harm, node, web_ports, workload};
 use crate::apps::{App, AppState};
 use crate::json::Json;
 use crate::kind::{Kind, Subject, WORKLOADS};
 use crate::problems::{Problem, ProblemList, Severity};
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Layer};
+use crate::web::{Answer, PortCheck};
 
 /// The layers between a client and a Pod. A fault there takes an app down although its Pods are ready.
 const FRONT: [Layer; 4] = [Layer::Service, Layer::Policy, Layer::Dns, Layer::Ingress];
@@ -22,9 +23,11 @@ pub(super) fn list(
     namespace: &str,
     diagnoses: &[Diagnosis],
     problems: &ProblemList,
+    checks: &[PortCheck],
 ) -> Vec<App> {
     let grouping = Grouping { reader, namespace };
     let restarts = restarts(&grouping);
+    let record = answers::record(reader);
     let mut apps = Vec::new();
     let failing = Vec::from_iter(diagnoses.iter().filter(|diagnosis| diagnosis.fails()));
     for kind in WORKLOADS {
@@ -45,7 +48,16 @@ pub(super) fn list(
                 let is_cut_off = in_progress.any(|problem| node::is_down_key(&problem.key));
                 state(works(reader, kind, object, own), worst, is_cut_off)
             };
+            let mut answers = checks
+                .iter()
+                .filter(|check| check.port.workload == subject && check.answer != Answer::Unknown)
+                .peekable();
+            let answers = match answers.peek() {
+                Some(_) => answers.any(|check| check.answer.shows_life()),
+                None => record.answers(&key_of(&subject)),
+            };
             apps.push(App {
+                has_evidence: answers || has_health_check(kind, object),
                 name: name_of(kind, object),
                 state,
                 problem: worst.map(|problem| problem.key.clone()),
@@ -82,6 +94,14 @@ fn restarts(grouping: &Grouping<'_, '_>) -> BTreeMap<String, i64> {
         }
     }
     all
+}
+
+fn has_health_check(kind: Kind, object: &Value) -> bool {
+    let pod = match kind {
+        Kind::Pod => object,
+        _ => object.at("spec.template"),
+    };
+    container::specs(pod).any(web_ports::has_health_check)
 }
 
 fn is_stopped(kind: Kind, object: &Value) -> bool {

@@ -851,6 +851,11 @@ fn serving(pod: &Value, port: i64) -> Option<Container<'_>> {
     })
 }
 
+/// The spec of the container that declares a port, or else of the first.
+pub(super) fn serving_spec(pod: &Value, port: i64) -> Option<&Value> {
+    serving(pod, port).map(|container| container.spec)
+}
+
 /// Where a Pod listens that refuses connections on this port.
 pub(super) fn listener(reader: &Reader<'_>, pod: &Value, port: i64) -> Option<Listener> {
     let container = serving(pod, port)?;

@@ -114,9 +114,14 @@ fn broken_route(reader: &Reader<'_>, namespace: &str, own: &[&Value]) -> Option<
     None
 }
 
+/// The Services that the routes of a namespace lead to, each with only the port that its route uses.
+pub(super) fn routed_services(reader: &Reader<'_>, namespace: &str) -> Vec<Value> {
+    let all = routes_in(reader, namespace).into_iter();
+    all.flat_map(|(_, _, backends)| backends).collect()
+}
+
 /// Whether a route in its namespace leads to a Service.
 pub(super) fn is_routed(reader: &Reader<'_>, object: &Value) -> bool {
-    let all = routes_in(reader, object.namespace()).into_iter();
-    let mut backends = all.flat_map(|(_, _, backends)| backends);
+    let mut backends = routed_services(reader, object.namespace()).into_iter();
     backends.any(|backend| backend.at("metadata.uid") == object.at("metadata.uid"))
 }

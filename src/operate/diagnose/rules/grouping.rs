@@ -30,11 +30,11 @@ pub(super) struct Grouping<'r, 'a> {
     pub(super) namespace: &'r str,
 }
 
-/// `all` has causes before their symptoms.
+/// `all` has causes before their symptoms. Each gets the key of its problem.
 pub(super) fn list<'d>(
     reader: &Reader<'_>,
     namespace: &str,
-    all: impl Iterator<Item = &'d Diagnosis>,
+    all: impl Iterator<Item = &'d mut Diagnosis>,
 ) -> ProblemList {
     let grouping = Grouping { reader, namespace };
     let mut groups: Vec<(String, Vec<&Diagnosis>)> = Vec::new();
@@ -47,6 +47,8 @@ pub(super) fn list<'d>(
                 .position(|one| one.1[0].has_same_cause(diagnosis));
             same.unwrap_or(groups.len())
         });
+        diagnosis.problem = Some(groups.get(index).map_or(&key, |group| &group.0).clone());
+        let diagnosis = &*diagnosis;
         match groups.get_mut(index) {
             Some((_, members)) => members.push(diagnosis),
             None => groups.push((key, vec![diagnosis])),
@@ -88,7 +90,7 @@ fn origin(diagnosis: &Diagnosis) -> Option<&Subject> {
     diagnosis.finding.path.last().or(diagnosis.subject.as_ref())
 }
 
-pub(super) fn key_of(subject: &Subject) -> String {
+pub(crate) fn key_of(subject: &Subject) -> String {
     match subject.namespace.as_str() {
         "" => subject.to_string(),
         namespace => format!("{}/{namespace}/{}", subject.kind.lowercase(), subject.name),

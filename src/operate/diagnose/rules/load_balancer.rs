@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::routes::Route;
-use super::{cluster, generic, requests, service};
+use super::{cluster, generic, requests, service, spare_ports};
 use crate::json::{Json, event_time};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
@@ -101,8 +101,13 @@ pub(super) fn unreachable(reader: &Reader<'_>, service: &Value) -> Outcome {
     }
     let addresses =
         super::routes::parse_addresses(service.list("status.loadBalancer.ingress"), "ip");
-    let mut routes = Vec::new();
+    let (mut routes, mut further) = (Vec::new(), Vec::new());
     for port in service.list("spec.ports") {
+        let routes = if spare_ports::main_port(service) == Some(port) {
+            &mut routes
+        } else {
+            &mut further
+        };
         let (protocol, number) = (
             service::protocol(port),
             u16::try_from(port.int("port")).unwrap_or_default(),
@@ -125,8 +130,17 @@ pub(super) fn unreachable(reader: &Reader<'_>, service: &Value) -> Outcome {
             }
         }
     }
-    match routes.is_empty() {
-        true => Ok(None),
-        false => requests::send(reader, Kind::Service, service, &routes),
+    let send = |routes: &[Route]| match routes {
+        [] => Ok(None),
+        _ => requests::send(reader, Kind::Service, service, routes),
+    };
+    match (send(&routes), send(&further)) {
+        (Ok(Some(finding)), _) => Ok(Some(finding)),
+        (_, Ok(Some(finding))) if service::has_unused_port(reader, service) => {
+            reader.note(finding.cause);
+            Ok(None)
+        }
+        (_, Ok(Some(finding))) => Ok(Some(finding.warning())),
+        (main, further) => main.and(further),
     }
 }

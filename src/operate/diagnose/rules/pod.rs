@@ -29,7 +29,6 @@ const RESTART_SECONDS: i64 = 3600;
 pub(super) const RULES: &[Rule] = &[
     (Layer::None, |reader, pod| Ok(reader.apply(RUNNING, pod))),
     (Layer::Scheduler, scheduling::misplaced),
-    (Layer::Policy, policy::dns_denied),
     (Layer::Policy, logs::blocked_dependency),
     (Layer::Dns, dns::for_pod),
     (Layer::Dns, logs::bypassed_dns),
@@ -37,6 +36,7 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Config, suspects::of_running_pod),
     (Layer::Container, container::recurring_exits),
     (Layer::Node, workload::evicted_predecessors),
+    (Layer::Policy, policy::without_dns),
     (Layer::None, container::stale_image),
     (Layer::None, unexplained),
 ];

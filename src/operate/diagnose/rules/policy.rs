@@ -9,10 +9,11 @@ use sampan_reasons::components;
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::{dns, node, routes, service};
+use super::{dns, node, routes, service, spare_ports};
+use crate::facts::Query;
 use crate::json::{Json, join};
 use crate::kind::Kind;
-use crate::reader::{MissingFact, Outcome, Reader};
+use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer};
 
 fn labels(object: &Value) -> &LabelMap {
@@ -124,6 +125,29 @@ fn allows_ingress(
     })
 }
 
+/// The lines of a node's metrics that count the dropped packets of a Pod.
+fn drop_counters<'m>(metrics: &'m str, pod: &Value) -> impl Iterator<Item = &'m str> + use<'m> {
+    let labels = [("namespace", pod.namespace()), ("pod", pod.name())]
+        .map(|(key, value)| format!("{key}=\"{value}\""));
+    metrics.lines().filter(move |line| {
+        line.starts_with(DROPS_METRIC) && labels.iter().all(|label| line.contains(label))
+    })
+}
+
+/// Whether the Pod's node is known to have dropped packets of it.
+fn has_dropped(reader: &Reader<'_>, pod: &Value, direction: Direction) -> bool {
+    let node = pod.text("spec.nodeName");
+    let metrics = if reader.facts.is_passive {
+        let read = reader.read(Query::PolicyDrops(node.to_owned()), Need::Detail);
+        read.ok().and_then(Value::as_str)
+    } else {
+        node::metrics(reader, node).ok()
+    };
+    let label = format!("direction=\"{}\"", direction.as_str());
+    let mut counters = drop_counters(metrics.unwrap_or_default(), pod);
+    counters.any(|line| line.contains(&label) && !line.ends_with(" 0"))
+}
+
 fn denied(
     reader: &Reader<'_>,
     pod: &Value,
@@ -132,12 +156,8 @@ fn denied(
     cause: String,
 ) -> Outcome {
     let (name, namespace) = (pod.name(), pod.namespace());
-    let labels =
-        [("namespace", namespace), ("pod", name)].map(|(key, value)| format!("{key}=\"{value}\""));
     let metrics = node::metrics(reader, pod.text("spec.nodeName")).unwrap_or_default();
-    let drops = metrics.lines().filter(|line| {
-        line.starts_with(DROPS_METRIC) && labels.iter().all(|label| line.contains(label))
-    });
+    let drops = drop_counters(metrics, pod);
     let next = format!("kubectl describe networkpolicies -n {namespace}");
     let (direction, names) = (direction.as_str(), join(isolation.names()));
     let finding = Finding::new(Layer::Policy, cause, next)
@@ -181,6 +201,17 @@ pub(super) fn dns_denied(reader: &Reader<'_>, pod: &Value) -> Outcome {
         pod.name()
     );
     denied(reader, pod, &isolation, Direction::Egress, cause)
+}
+
+/// A running Pod that may look no name up. Many never do, and one that fails for it says so in its log.
+pub(super) fn without_dns(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let Some(finding) = dns_denied(reader, pod)? else {
+        return Ok(None);
+    };
+    if has_dropped(reader, pod, Direction::Egress) {
+        return Ok(Some(finding.warning()));
+    }
+    Ok(reader.remark(Kind::Pod, pod, finding))
 }
 
 /// One client that is known to want a Service.
@@ -256,7 +287,33 @@ fn closed(
     }))
 }
 
+/// The Service's main port is closed to all clients.
 pub(super) fn service_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
+    let main = spare_ports::main_port(object);
+    any_port_blocked(
+        reader,
+        &service::narrowed(object, |port| Some(port) == main),
+    )
+}
+
+/// A further port is closed, which matters only if a client has tried it.
+pub(super) fn spare_port_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
+    let main = spare_ports::main_port(object);
+    let further = service::narrowed(object, |port| Some(port) != main);
+    if further.list("spec.ports").is_empty() {
+        return Ok(None);
+    }
+    let Some(finding) = any_port_blocked(reader, &further)? else {
+        return Ok(None);
+    };
+    let mut pods = service::ready_pods(reader, object)?.into_iter();
+    if pods.any(|pod| has_dropped(reader, pod, Direction::Ingress)) {
+        return Ok(Some(finding.warning()));
+    }
+    Ok(reader.remark(Kind::Service, object, finding))
+}
+
+fn any_port_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
     for pod in service::ready_pods(reader, object)? {
         let isolation = isolation(reader, pod, Direction::Ingress)?;
         let names = join(isolation.names());

@@ -11,7 +11,7 @@ use super::listening::Listener;
 use super::routes::Route;
 use super::{
     cluster, container, dns, examine, finalizers, kubectl, load_balancer, node, pod, policy,
-    traffic,
+    spare_ports, traffic,
 };
 use crate::facts::{Fact, Failure, Query};
 use crate::index::IndexKey;
@@ -24,7 +24,7 @@ use crate::report::{Finding, Layer};
 const MAX_PROBED_PODS: usize = 3;
 /// A program has this long to listen after its Pod has become ready, before a server tries its port.
 const LISTEN_SECONDS: i64 = 120;
-const HTTP_PORTS: [i64; 4] = [80, 3000, 8000, 8080];
+pub(super) const HTTP_PORTS: [i64; 4] = [80, 3000, 8000, 8080];
 /// Services without a selector whose endpoints are components, which have rules of their own.
 const BUILT_IN: &[(&str, &str)] = &[("default", "kubernetes"), ("kube-system", "kube-dns")];
 
@@ -39,6 +39,8 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Policy, policy::outside_blocked),
     (Layer::Service, load_balancer::unreachable),
     (Layer::Dns, dns::for_service),
+    (Layer::Policy, policy::spare_port_blocked),
+    (Layer::Service, unused_port),
 ];
 
 /// What an Ingress needs too, which goes straight to the endpoints.
@@ -453,7 +455,7 @@ fn connect(reader: &Reader<'_>, pod: &Value, number: i64) -> Option<bool> {
 fn is_watched(reader: &Reader<'_>, service: &Value, port: &Value, pod: &Value) -> bool {
     let ready = pod.condition("Ready").unwrap_or(&Value::Null);
     ["LoadBalancer", "NodePort"].contains(&service.text("spec.type"))
-        && service.list("spec.ports").first() == Some(port)
+        && spare_ports::main_port(service) == Some(port)
         && reader.age(ready, "lastTransitionTime") >= Some(LISTEN_SECONDS)
 }
 
@@ -495,9 +497,38 @@ fn probe_port(
     verdict
 }
 
-/// A containerPort is only documentation, so a connection decides; the declared ports do if none can be made.
+/// The ports of a Service that lead nowhere.
+struct PortFaults {
+    harmful: Vec<Finding>,
+    /// The further ports beside a main port without a fault.
+    unused: Vec<Finding>,
+    unchecked: Option<MissingFact>,
+}
+
 fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
+    let faults = port_faults(reader, service)?;
+    match (faults.harmful.into_iter().next(), faults.unchecked) {
+        (None, Some(missing)) => Err(missing),
+        (found, _) => Ok(found),
+    }
+}
+
+/// Whether a further port leads nowhere, or may do so: only a node can try a port that is not HTTP.
+pub(super) fn has_unused_port(reader: &Reader<'_>, service: &Value) -> bool {
+    port_faults(reader, service)
+        .is_ok_and(|faults| !faults.unused.is_empty() || faults.unchecked.is_some())
+}
+
+/// It comes last, so that the remark hides no cause.
+fn unused_port(reader: &Reader<'_>, service: &Value) -> Outcome {
+    let mut unused = port_faults(reader, service)?.unused.into_iter();
+    Ok(unused.find_map(|finding| reader.remark(Kind::Service, service, finding)))
+}
+
+/// A containerPort is only documentation, so a connection decides; the declared ports do if none can be made.
+fn port_faults(reader: &Reader<'_>, service: &Value) -> Result<PortFaults, MissingFact> {
     let (mut findings, mut unchecked) = (Vec::new(), None);
+    let mut has_listener = false;
     for pod in reachable_pods(reader, service)?
         .into_iter()
         .take(MAX_PROBED_PODS)
@@ -513,6 +544,7 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
             let listens = number
                 .filter(|_| protocol(port) == "TCP")
                 .and_then(|number| probe_port(reader, service, port, pod, number));
+            has_listener |= listens == Some(true) && !port.text("name").contains("metrics");
             let listener = number
                 .filter(|_| listens == Some(false))
                 .and_then(|number| container::listener(reader, pod, number));
@@ -586,13 +618,29 @@ fn wrong_target_port(reader: &Reader<'_>, service: &Value) -> Outcome {
             } else if !is_declared && declared_ports(pod).next().is_some() {
                 finding.cause += &format!(" ({declared})");
             }
-            findings.push(finding.with(format!("containerPorts of the Pod: {declared}")));
+            findings.push((
+                port,
+                finding.with(format!("containerPorts of the Pod: {declared}")),
+            ));
         }
     }
-    match (findings.into_iter().next(), unchecked) {
-        (None, Some(missing)) => Err(missing),
-        (found, _) => Ok(found),
-    }
+
+    let faulty = Vec::from_iter(findings.iter().map(|(port, _)| *port));
+    let has_fault = |port: &Value| faulty.contains(&port);
+    let (unused, mut harmful): (Vec<_>, Vec<_>) = findings
+        .into_iter()
+        .partition(|(port, _)| spare_ports::is_spare(service, port, has_fault));
+    harmful.sort_by_key(|(port, _)| spare_ports::main_port(service) != Some(*port));
+    // Without a web port, nothing but the order says which port is the main one.
+    let may_work = has_listener && !faulty.iter().any(|port| spare_ports::is_web(port));
+    let harmful = harmful.into_iter().map(|(_, finding)| finding);
+    Ok(PortFaults {
+        harmful: harmful
+            .map(|finding| if may_work { finding.warning() } else { finding })
+            .collect(),
+        unused: unused.into_iter().map(|(_, finding)| finding).collect(),
+        unchecked,
+    })
 }
 
 /// The ReplicaSets of a Deployment count as one workload, and so do all Pods without a controller.

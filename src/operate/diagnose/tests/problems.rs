@@ -27,7 +27,10 @@ impl World {
                 query,
                 Query::Get(..) | Query::List(..) | Query::Named(..) | Query::Events(..)
             );
-            let is_served = matches!(query, Query::Readyz | Query::Members | Query::Port { .. });
+            let is_served = matches!(
+                query,
+                Query::Readyz | Query::Members | Query::Port { .. } | Query::PolicyDrops(_)
+            );
             if is_passive && !is_object && !is_served {
                 return Err(Failure::not_requested());
             }

@@ -320,6 +320,7 @@ fn app(name: &str, state: AppState) -> App {
         state,
         problem: None,
         restarts: 0,
+        has_evidence: false,
         last_success: None,
     }
 }

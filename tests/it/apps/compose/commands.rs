@@ -39,6 +39,16 @@ fn services_stop_start_and_run_commands_and_routes_wait_for_consent() {
     run_passes_bytes_and_needs_no_shell(project);
     stop_and_start_apply_no_change(project);
     an_app_that_exits_is_not_up(project);
+    a_web_port_without_an_answer_is_a_warning(project);
+}
+
+fn a_web_port_without_an_answer_is_a_warning(project: &Project) {
+    let service = "{image: 'sampan.test/app:1', command: [sleep, '999'], restart: always, ports: ['8099:8000', '5432:5432']}";
+    project.write("mute.yaml", &format!("services: {{web: {service}}}"));
+    let report = project.sampan("compose -p mute -f mute.yaml up --no-docker-check");
+    let warning = "warning: port 8000 (published as 8099) of service web does not answer yet";
+    assert_has(&report, &[warning, "Project mute is up"]);
+    assert!(!report.contains("port 5432"), "{report}");
 }
 
 fn run_works_before_the_first_up(project: &Project) {

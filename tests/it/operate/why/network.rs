@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::Scene;
+use super::{Scene, script};
+use crate::support::run;
 
 pub fn route(scene: &Scene<'_>, name: &str, service: &str, port: u16, mut spec: Value) {
     let backend = json!({"service": {"name": service, "port": {"number": port}}});
@@ -61,7 +62,42 @@ pub fn policy(scene: &Scene<'_>) {
     policy("open", json!({"ingress": [{"ports": [{"port": 8080}]}]}));
     scene.healthy("service/web");
     policy("mute", json!({"policyTypes": ["Egress"]}));
+    scene.why("pod/web", "policy remark", &["NetworkPolicy mute", "DNS"]);
+    let lookup = "timeout 2 nslookup web || true";
+    let exec = [
+        "-n",
+        &scene.namespace,
+        "exec",
+        "web",
+        "--",
+        "sh",
+        "-c",
+        lookup,
+    ];
+    run(&mut scene.cluster.server.kubectl_args(&exec));
     scene.why("pod/web", "policy", &["NetworkPolicy mute", "DNS"]);
+}
+
+/// The server keeps running, and its front page has the status that is in the file `/tmp/status`.
+pub fn web_port(scene: &Scene<'_>) {
+    let mut container = script(
+        r#"mkdir /www/cgi-bin; echo 200 >/tmp/status; echo 502 >/tmp/broken
+        printf '#!/bin/sh\necho HTTP/1.0 $(cat /tmp/status) X; echo\n' >/www/cgi-bin/index.cgi
+        chmod +x /www/cgi-bin/*; exec httpd -f -h /www -p 8080"#,
+    );
+    container["ports"] = json!([{"containerPort": 8080}]);
+    scene.workload("Deployment", "wiki", json!({"nodeName": "b"}), container);
+    scene.workload("Deployment", "worker", json!({}), json!({}));
+    // The request leaves from the Pod's own node, which may always connect.
+    let closed = json!({"podSelector": {}, "policyTypes": ["Ingress"]});
+    scene.create("networking.k8s.io/v1 NetworkPolicy", "closed", closed);
+    scene.why_with("wiki", "none", &["wiki is healthy."], "with 200");
+    scene.why("worker", "none", &["worker is running."]);
+
+    scene.kubectl("exec deployment/wiki -- cp /tmp/broken /tmp/status");
+    for name in ["wiki", "deployment/wiki"] {
+        scene.why(name, "service", &["Port 8080", "answers GET / with 502"]);
+    }
 }
 
 pub fn ingress(scene: &Scene<'_>) {

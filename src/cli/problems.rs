@@ -6,7 +6,7 @@ use std::time::Duration;
 use sampan_check::Report;
 use sampan_config::Settings;
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, check_key};
-use sampan_diagnose::{Layer, LocalNode, Source};
+use sampan_diagnose::{Layer, LocalNode, Source, next_step};
 use sampan_reasons::status::PROBLEMS_LINE;
 use serde_json::{Value, json};
 
@@ -50,6 +50,14 @@ pub(crate) async fn fetch(settings: &Settings) -> Result<ProblemList, String> {
     }
     let list = tokio::time::timeout(TIMEOUT - NOTICE_DELAY, list).await;
     list.map_err(|_| format!("no result within {TIMEOUT:?}; run `sudo sampan why`"))
+}
+
+/// The findings of this machine, with their commands as they are typed after the installation.
+pub(crate) fn with_typed_commands(mut report: Report) -> Report {
+    for finding in &mut report.findings {
+        finding.message = next_step::sentence_on_server(&finding.message);
+    }
+    report
 }
 
 /// A store that serves no reads or takes no writes, so that no Pod can start.

@@ -84,7 +84,7 @@ fn all(
 
 pub(super) fn not_running(data_dir: &Path) -> String {
     format!(
-        "sampan does not run on {}: start its service (systemctl start sampan; without systemd, run sampan install, which keeps all options)",
+        "sampan does not run on {}: start its service (sudo systemctl start sampan; without systemd, run sudo sampan install, which keeps all options)",
         data_dir.display()
     )
 }

@@ -20,7 +20,7 @@ const INGRESS_SECRET: &str = "sampan-dashboard-ingress";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("the dashboard is not enabled: run `sampan dashboard enable`")]
+    #[error("the dashboard is not enabled: run `sudo sampan dashboard enable`")]
     NotEnabled,
     #[error("the dashboard needs the built-in ingress, but the IngressClass sampan does not exist")]
     NoIngress,
@@ -34,11 +34,13 @@ pub enum Error {
     DeviceName,
     #[error("the device {0} is paired already: revoke it first, or choose another name")]
     Paired(String),
-    #[error("there is no device {0:?}: see `sampan dashboard devices`")]
+    #[error("there is no device {0:?}: see `sudo sampan dashboard devices`")]
     UnknownDevice(String),
     #[error("there are {} devices already: revoke one first", state::MAX_DEVICES)]
     TooManyDevices,
-    #[error("This link has expired or was used before. Run `sampan dashboard pair` again.")]
+    #[error(
+        "This link has expired or was used before. Run `sudo sampan dashboard pair NAME` again."
+    )]
     InvalidToken,
     #[error("cannot read the Secret {NAMESPACE}/{NAME}: {0}")]
     Format(String),

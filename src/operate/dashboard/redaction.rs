@@ -13,7 +13,7 @@ use sampan_reasons::kubelet::{
 use sampan_types::keys;
 use serde_json::Value;
 
-const WITHHELD: &str = "(details: kubectl describe)";
+const WITHHELD: &str = "(details: sudo sampan why)";
 /// Before the message of an event that stands for many.
 const COMBINED: &str = "(combined from similar events): ";
 

@@ -443,11 +443,13 @@ impl<'a> Reader<'a> {
         for step in chain.iter_mut().filter(|step| step.layer > finding.layer) {
             step.state = State::Skipped;
         }
-        Diagnosis {
+        let mut diagnosis = Diagnosis {
             is_partial,
             url: self.url.cloned(),
             ..Diagnosis::new(subject, finding, chain)
-        }
+        };
+        crate::next_step::adapt_diagnosis(self.facts, &mut diagnosis);
+        diagnosis
     }
 }
 

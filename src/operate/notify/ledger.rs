@@ -236,7 +236,7 @@ fn next_command(problem: &Problem) -> String {
         words.any(|word| word.starts_with(&prefix) && word != subject.namespace)
     });
     match owner {
-        Some(owner) => format!("sampan why {}", owner.arguments()),
+        Some(owner) => format!("sudo sampan why {}", owner.arguments()),
         None => problem.next.clone(),
     }
 }
@@ -346,7 +346,7 @@ impl Ledger {
         }
         tracing::warn!(
             dropped = excess,
-            "too many notifications wait for delivery; see `sampan notify list`"
+            "too many notifications wait for delivery; see `sudo sampan notify list`"
         );
 
         let is_past = |notice: &mut Notice| !self.problems.contains_key(&notice.problem.key);

@@ -38,7 +38,7 @@ fn event(request: &CertificateSigningRequest) -> Option<Problem> {
         Severity::Warning,
         Layer::Node,
         format!("Node {node} is back, and has renewed its expired certificate by its key"),
-        format!("sampan node revoke {node}   # only if that machine is no longer yours"),
+        format!("sudo sampan node revoke {node}   # only if that machine is no longer yours"),
     );
     event.since = approval.last_update_time.as_ref().map(|time| time.0);
     Some(event)

@@ -32,7 +32,9 @@ pub(super) enum Refusal {
     Forwarded,
     #[error("The dashboard is served only to the LAN, which {0} is not on.")]
     Outside(IpAddr),
-    #[error("The dashboard is not served to nodes and Pods. On a node, run `sampan dashboard`.")]
+    #[error(
+        "The dashboard is not served to nodes and Pods. On a node, run `sudo sampan dashboard`."
+    )]
     InCluster,
 }
 

@@ -11,6 +11,7 @@ use super::url::ROUTE_KINDS;
 use super::{apps, certificates, host_data, node, pod, routes, scheduling, service};
 use crate::json::{Json, selects};
 use crate::kind::{Kind, Subject, WORKLOADS};
+use crate::next_step;
 use crate::problems::{DISK_CHECK, MOUNTS_CHECK, Problem, ProblemList, Severity, check_key};
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Layer, ROLLOUT_SECONDS};
@@ -40,6 +41,7 @@ pub(super) fn list<'d>(
     let mut groups: Vec<(String, Vec<&Diagnosis>)> = Vec::new();
     let mut indexes = BTreeMap::new();
     for diagnosis in all {
+        next_step::adapt_diagnosis(reader.facts, diagnosis);
         let key = grouping.key(diagnosis);
         let index = *indexes.entry(key.clone()).or_insert_with(|| {
             let same = groups
@@ -74,6 +76,7 @@ pub(super) fn list<'d>(
             .any(|work| work.explain(&grouping, &mut problem))
             || grouping.is_settling(members[0])
             || grouping.is_passing_outage(&problem);
+        next_step::adapt_problem(reader.facts, &mut problem);
         problem.report = report(&problem, &members, is_in_progress);
         match is_in_progress {
             true => list.in_progress.push(problem),

@@ -181,7 +181,7 @@ fn no_pod_range(reader: &Reader<'_>, node: &Value) -> Outcome {
     Ok((event.is_some() || is_left_out).then(|| {
         let name = node.name();
         let cause = format!(
-            "Node {name} has no Pod range, as the cluster's range is used up: free one with kubectl delete node for a node that is gone; more nodes need a cluster with a wider --cluster-cidr"
+            "Node {name} has no Pod range, as the cluster's range is used up: free one with `kubectl delete node NAME` for a node that is gone; more nodes need a cluster with a wider --cluster-cidr"
         );
         Finding::new(Layer::Node, cause, "kubectl get nodes -o custom-columns=NAME:.metadata.name,RANGE:.spec.podCIDR")
             .keyed(down_key(name))

@@ -100,8 +100,8 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
     if event["reason"] != PROTECTED {
         return;
     }
-    if object["metadata"]["labels"][keys::COMPOSE_PROJECT].is_string() {
-        problem.next = "sampan compose undo   # in the project's directory".to_owned();
+    if let Some(project) = object["metadata"]["labels"][keys::COMPOSE_PROJECT].as_str() {
+        problem.next = format!("sampan compose -p {} undo", shell_word(project));
     } else if let own = App::of(object)
         && own.kind == AppKind::Instance
     {

@@ -190,13 +190,29 @@ async fn a_start_is_a_problem_only_if_it_lasts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_next_step_has_the_kubeconfig_of_the_machine_that_shows_it() {
+    let mut world = World::healthy().app("db", crashed());
+    let logs = "kubectl logs pod/db-1-a -n shop -c main";
+    assert_eq!(world.why("deploy/db").await.finding.next, logs);
+
+    let on_server = format!("sudo sampan {logs}");
+    let problem = &world.overview(true).await.list.problems[0];
+    assert!(problem.next == on_server && problem.report.contains(&on_server));
+    world.local = Some(LocalNode {
+        is_server: true,
+        ..LocalNode::default()
+    });
+    assert_eq!(world.why("deploy/db").await.finding.next, on_server);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_app_that_breaks_after_an_update_names_the_undo() {
     let event = json!({"reason": "UpdateSnapshotTaken", "message": "updated from db:1 to db:2", "involvedObject": {"kind": "Deployment", "name": "db"}});
     let world = World::healthy().app("db", crashed());
     let world = world.with(Kind::Event, "update", event);
     let problem = &world.overview(true).await.list.problems[0];
     assert!(problem.cause.ends_with("updated from db:1 to db:2."));
-    assert_eq!(problem.next, "sampan undo deployment/db -n shop");
+    assert_eq!(problem.next, "sudo sampan undo deployment/db -n shop");
 }
 
 #[tokio::test(start_paused = true)]

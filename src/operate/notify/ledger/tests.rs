@@ -395,11 +395,11 @@ fn the_next_command_names_no_pod_of_a_deployment() {
     for (next, expected) in [
         (
             "kubectl logs web-5d8f7-x2k9q -n shop",
-            "sampan why deployment/web -n shop",
+            "sudo sampan why deployment/web -n shop",
         ),
         (
             "kubectl describe pod/web-5d8f7-x2k9q -n shop",
-            "sampan why deployment/web -n shop",
+            "sudo sampan why deployment/web -n shop",
         ),
         (
             "kubectl edit deployment/web -n shop",

@@ -247,7 +247,7 @@ fn an_agent_returns_without_a_token_and_check_names_what_keeps_it_out() {
         "starting anyway",
     );
     let said = cluster.check_says("kubectl certificate approve ");
-    let (_, approve) = said.split_once("run `kubectl ").unwrap();
+    let (_, approve) = said.split_once("run `sudo sampan kubectl ").unwrap();
     assert_eq!(cluster.kubectl("get csr").matches("Pending").count(), 1);
     assert_eq!(cluster.kubectl(outbox).matches("Node b is back").count(), 1);
     cluster.kubectl(approve.split('`').next().unwrap());

@@ -1,6 +1,7 @@
-//! One row for each Deployment, StatefulSet, DaemonSet and operator's Pod: its link, version, memory, disk, last backup and replicas.
+//! One row for each Deployment, StatefulSet, DaemonSet and operator's Pod: its links, version, memory, disk, last backup and
+//! replicas. The page puts the rows of one app together.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use sampan_api::json::{Json as _, has_labels, selects};
@@ -16,11 +17,13 @@ use crate::pages::Dashboard;
 const WORKLOADS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
 const BUILT_IN_CONTROLLERS: [&str; 4] = ["ReplicaSet", "StatefulSet", "DaemonSet", "Job"];
 const ROUTES: [Kind; 3] = [Kind::Ingress, Kind::IngressRoute, Kind::HTTPRoute];
+const MAX_LINKS: usize = 6;
 
 /// What a row draws on beside its workload. Each is empty if it cannot be read.
 #[derive(Default)]
 struct Related<'a> {
     services: &'a [Value],
+    pods: &'a [Value],
     links: Vec<Link<'a>>,
     pod_metrics: &'a [Value],
     /// The rows of [`crate::volumes`].
@@ -46,8 +49,10 @@ pub(crate) async fn apps(dashboard: &Dashboard, namespace: &str) -> Result<Value
     let https_hosts = Vec::from_iter(hosts.map(|one| one.text("host")));
     let routes = routes.iter().flatten().flat_map(|list| list.list("items"));
     let services = services.unwrap_or_default();
+    let pods = pods.unwrap_or_default();
     let related = Related {
         services: services.list("items"),
+        pods: pods.list("items"),
         links: Vec::from_iter(routes.flat_map(|route| links::of_route(route, &https_hosts))),
         pod_metrics: pod_metrics.list("items"),
         claims: claims.as_array().map_or(&[], Vec::as_slice),
@@ -62,10 +67,9 @@ pub(crate) async fn apps(dashboard: &Dashboard, namespace: &str) -> Result<Value
                 .map(|one| row(kind, one, &related)),
         );
     }
-    let pods = pods.unwrap_or_default();
-    let pods = pods.list("items").iter().filter_map(operated);
+    let pods = related.pods.iter().filter_map(operated);
     rows.extend(pods.map(|pod| row(Kind::Pod, &pod, &related)));
-    let app_of = |row: &Value| ["app", "namespace"].map(|field| row.text(field).to_owned());
+    add_app_totals(&mut rows, related.claims);
     let linked = BTreeSet::from_iter(rows.iter().filter(|row| row.has("link")).map(app_of));
     rows.sort_by_cached_key(|row| {
         (
@@ -76,6 +80,28 @@ pub(crate) async fn apps(dashboard: &Dashboard, namespace: &str) -> Result<Value
         )
     });
     Ok(rows.into())
+}
+
+fn app_of(row: &Value) -> [String; 2] {
+    ["app", "namespace"].map(|field| row.text(field).to_owned())
+}
+
+/// Adds the disk and the backup of its whole app to each row. A claim that several services share counts once.
+fn add_app_totals(rows: &mut [Value], claims: &[Value]) {
+    let mut by_app = BTreeMap::<_, Vec<Value>>::new();
+    for row in &*rows {
+        let names = by_app.entry(app_of(row)).or_default();
+        names.extend_from_slice(row.list("claims"));
+    }
+    for row in rows {
+        let names = by_app.get(&app_of(row)).map_or(&[][..], Vec::as_slice);
+        let is_own = |claim: &&Value| {
+            claim["namespace"] == row["namespace"] && names.contains(&claim["name"])
+        };
+        let own = Vec::from_iter(claims.iter().filter(is_own));
+        row["appDisk"] = disk(&own).into();
+        row["appBackup"] = backup(&own).into();
+    }
 }
 
 /// Empty if they cannot be read.
@@ -112,10 +138,12 @@ fn row(kind: Kind, workload: &Value, related: &Related<'_>) -> Value {
         _ => ("status.readyReplicas", "spec.replicas"),
     };
     let claims = own_claims(workload, related.claims);
+    let links = links_of(workload, related);
     json!({
         "kind": kind, "namespace": workload.namespace(), "name": workload.name(), "app": App::of(workload).title(),
         "ready": workload.int(ready), "desired": workload.int(desired),
-        "image": image, "version": version(image), "link": link(workload, related),
+        "image": image, "version": version(image), "link": links.first(), "links": links,
+        "claims": Value::from_iter(claims.iter().map(|claim| claim.text("name"))),
         "memory": memory(workload, related.pod_metrics), "backup": backup(&claims), "disk": disk(&claims),
     })
 }
@@ -131,8 +159,8 @@ fn version(image: &str) -> String {
     }
 }
 
-/// The shortest URL that leads to its Pods, which is usually the front page.
-fn link(workload: &Value, related: &Related<'_>) -> Option<String> {
+/// For each host of its routes the shortest URL, which is usually the front page. Then its published web ports.
+fn links_of(workload: &Value, related: &Related<'_>) -> Vec<String> {
     let labels = workload.at("spec.template.metadata.labels");
     let selects_pods = |service: &&Value| {
         let selector = service.at("spec.selector");
@@ -151,21 +179,36 @@ fn link(workload: &Value, related: &Related<'_>) -> Option<String> {
         .iter()
         .filter(leads_here)
         .map(|link| &link.url);
-    let routed = urls.min_by_key(|url| (!url.starts_with("https:"), url.len()));
-    let balanced = || services.iter().find_map(|one| links::of_load_balancer(one));
-    routed.cloned().or_else(balanced)
+    let mut all = Vec::from_iter(urls.cloned());
+    all.sort_by_key(|url| (!url.starts_with("https:"), url.len()));
+
+    let pods = related.pods.iter();
+    let own = pods.filter(|pod| !pod.is_deleting() && is_pod_of(workload, pod));
+    let pod = own.min_by_key(|pod| !pod.is_ready());
+    let pod = pod.unwrap_or(&Value::Null);
+    for service in services {
+        all.extend(links::of_service(service, pod));
+    }
+    all.extend(links::of_host_ports(pod));
+
+    let mut hosts = BTreeSet::new();
+    all.retain(|url| hosts.insert(url.split('/').nth(2).map(str::to_owned)));
+    all.truncate(MAX_LINKS);
+    all
+}
+
+/// Also for the metrics of a Pod.
+fn is_pod_of(workload: &Value, pod: &Value) -> bool {
+    pod.namespace() == workload.namespace()
+        && match workload.text("kind") {
+            "Pod" => pod.name() == workload.name(),
+            _ => selects(workload.at("spec.selector"), pod.at("metadata.labels")),
+        }
 }
 
 /// The working set of all its containers; `None` if none was measured.
 fn memory(workload: &Value, pod_metrics: &[Value]) -> Option<f64> {
-    let is_own = |pod: &&Value| {
-        let is_selected = match workload.text("kind") {
-            "Pod" => pod.name() == workload.name(),
-            _ => selects(workload.at("spec.selector"), pod.at("metadata.labels")),
-        };
-        is_selected && pod.namespace() == workload.namespace()
-    };
-    let pods = pod_metrics.iter().filter(is_own);
+    let pods = pod_metrics.iter().filter(|pod| is_pod_of(workload, pod));
     let containers = pods.flat_map(|pod| pod.list("containers"));
     let amounts = containers.filter_map(|one| amount(&one["usage"], "memory"));
     amounts.reduce(|sum, one| sum + one)
@@ -256,6 +299,7 @@ mod tests {
         });
         let related = Related {
             services: &[json!({"metadata": metadata("a"), "spec": {"selector": labels}})],
+            pods: &[],
             links: links.into(),
             pod_metrics: &pod_metrics,
             claims: &claims,
@@ -280,6 +324,12 @@ mod tests {
             disk(&[&claims[0], &claims[1]]),
             Some(json!({"capacity": 2048.0, "used": 140.0}))
         );
+
+        // Two services of one app share the claims.
+        let mut rows = [full.clone(), full.clone()];
+        add_app_totals(&mut rows, &claims);
+        assert_eq!(rows[1]["appDisk"], full["disk"]);
+        assert_eq!(full["links"], json!(["http://a/db"]));
 
         let bare = row(Kind::StatefulSet, &workload, &Related::default());
         assert!(!bare.has("link") && !bare.has("memory") && !bare.has("backup"));

@@ -1,7 +1,11 @@
 //! The URLs at which Services are published.
 
+use std::net::SocketAddr;
+
 use sampan_api::json::Json as _;
+use sampan_diagnose::is_remote;
 use sampan_diagnose::kind::check_name;
+use sampan_diagnose::web::USUAL_PORTS;
 use serde_json::Value;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -64,18 +68,59 @@ pub(crate) fn of_route<'a>(route: &'a Value, https_hosts: &[&str]) -> Vec<Link<'
     links
 }
 
-/// The address of a LoadBalancer Service, if one of its ports says that it is for a browser.
-pub(crate) fn of_load_balancer(service: &Value) -> Option<String> {
-    let address = service.at("status.loadBalancer.ingress")[0].text("ip");
-    let address: std::net::Ipv4Addr = address.parse().ok()?;
-    service.list("spec.ports").iter().find_map(|port| {
-        let scheme = match (port.text("name"), port.int("port")) {
-            ("https", _) | (_, 443) => "https",
-            ("http" | "web", _) | (_, 80) => "http",
-            _ => return None,
+/// The scheme of a port that is meant for a browser, by its name or its number in the container.
+fn scheme(name: &str, number: i64) -> Option<&'static str> {
+    match (name, number) {
+        ("https", _) | (_, 443) => Some("https"),
+        ("http" | "web", _) => Some("http"),
+        _ => USUAL_PORTS.contains(&number).then_some("http"),
+    }
+}
+
+/// `None` for an address that leads a browser to its own machine.
+fn url_at(scheme: &str, address: &str, port: &Value) -> Option<String> {
+    let address = address.parse().ok().filter(|address| is_remote(*address))?;
+    let port = u16::try_from(port.as_i64()?).ok()?;
+    Some(format!("{scheme}://{}/", SocketAddr::new(address, port)))
+}
+
+fn is_tcp(port: &&Value) -> bool {
+    ["", "TCP"].contains(&port.text("protocol"))
+}
+
+/// The web ports of a LoadBalancer Service, or those of a NodePort Service on the node of `pod`.
+pub(crate) fn of_service(service: &Value, pod: &Value) -> Vec<String> {
+    let (address, field) = match service.text("spec.type") {
+        "NodePort" => (pod.text("status.hostIP"), "nodePort"),
+        _ => (
+            service.at("status.loadBalancer.ingress")[0].text("ip"),
+            "port",
+        ),
+    };
+    let ports = service.list("spec.ports").iter().filter(is_tcp);
+    Vec::from_iter(ports.filter_map(|port| {
+        let own = || scheme(port.text("name"), port.int("targetPort"));
+        let scheme = match port.int("port") {
+            443 => "https",
+            80 => "http",
+            _ => own().or_else(|| scheme(port.text("targetPort"), 0))?,
         };
-        Some(format!("{scheme}://{address}:{}/", port.int("port")))
-    })
+        url_at(scheme, address, &port[field])
+    }))
+}
+
+/// The web ports that a Pod publishes on its node, as a Compose service does.
+pub(crate) fn of_host_ports(pod: &Value) -> Vec<String> {
+    let containers = pod.list("spec.containers").iter();
+    let ports = containers.flat_map(|container| container.list("ports"));
+    Vec::from_iter(ports.filter(is_tcp).filter_map(|port| {
+        let address = match port.text("hostIP") {
+            "" | "0.0.0.0" | "::" => pod.text("status.hostIP"),
+            given => given,
+        };
+        let scheme = scheme(port.text("name"), port.int("containerPort"))?;
+        url_at(scheme, address, &port["hostPort"])
+    }))
 }
 
 #[cfg(test)]
@@ -123,11 +168,32 @@ mod tests {
     fn a_load_balancer_is_linked_only_at_a_web_port() {
         let link = |name: &str, port: u16| {
             let status = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.9"}]}});
-            of_load_balancer(
-                &json!({"spec": {"ports": [{"name": name, "port": port}]}, "status": status}),
-            )
+            let spec = json!({"ports": [{"name": name, "port": port, "targetPort": port}]});
+            of_service(&json!({"spec": spec, "status": status}), &Value::Null).pop()
         };
         assert_eq!(link("http", 8096).as_deref(), Some("http://10.0.0.9:8096/"));
+        assert_eq!(link("", 3000).as_deref(), Some("http://10.0.0.9:3000/"));
         assert_eq!(link("mqtt", 1883), None);
+    }
+
+    #[test]
+    fn a_published_port_is_linked_if_a_browser_can_use_it() {
+        let ports = json!([
+            {"containerPort": 80, "hostPort": 8081},
+            {"containerPort": 8080, "hostPort": 8082, "hostIP": "fd00::2"},
+            {"containerPort": 3000, "hostPort": 3000, "hostIP": "127.0.0.1"},
+            {"containerPort": 8000, "hostPort": 8000, "protocol": "UDP"},
+            {"containerPort": 5432, "hostPort": 8080},
+            {"containerPort": 8000},
+        ]);
+        let pod =
+            json!({"spec": {"containers": [{"ports": ports}]}, "status": {"hostIP": "10.0.0.2"}});
+        assert_eq!(
+            of_host_ports(&pod),
+            ["http://10.0.0.2:8081/", "http://[fd00::2]:8082/"]
+        );
+        let ports = json!([{"port": 1, "targetPort": "http", "nodePort": 30001}]);
+        let service = json!({"spec": {"type": "NodePort", "ports": ports}});
+        assert_eq!(of_service(&service, &pod), ["http://10.0.0.2:30001/"]);
     }
 }

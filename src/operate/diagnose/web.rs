@@ -13,6 +13,8 @@ use crate::kind::Subject;
 
 /// On a workload, its Pods or its namespace: `false` stops the requests.
 pub const HTTP_CHECK: &str = "sampan.io/http-check";
+/// The container ports that are web ports whatever their names.
+pub const USUAL_PORTS: [i64; 4] = [80, 3000, 8000, 8080];
 
 /// A port of a workload that is routed, is named `http`, or has one of the usual numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]

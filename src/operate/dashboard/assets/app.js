@@ -23,6 +23,8 @@ const STATES = { ok: ["✓", "passed"], broken: ["✕", "broken"], unseen: ["?",
 const $ = (id) => document.getElementById(id);
 const samples = new Map();
 const shown = new Map();
+/** The apps that the user has opened or closed. */
+const opened = new Map();
 let overview = { problems: [], unchecked: [], apps: [] };
 let past = { apps: [], incidents: [] };
 let apps = [];
@@ -73,7 +75,7 @@ function draw(id, data, build) {
 /** At most MAX_ROWS list items, and a last one that counts the rest or says `empty`. */
 function limited(all, item, empty) {
   const rest = all.length > MAX_ROWS ? `${all.length - MAX_ROWS} more; use the filters` : !all.length && empty;
-  return [...all.slice(0, MAX_ROWS).map(item), rest && element("li", {}, muted(rest))];
+  return [...all.slice(0, MAX_ROWS).flatMap((entry) => item(entry)), rest && element("li", {}, muted(rest))];
 }
 
 async function get(view, parameters = {}) {
@@ -124,7 +126,9 @@ function drawProblems() {
 /** The verdict of the diagnosis. Ready replicas alone do not show that an app works. */
 function verdictOf(object) {
   const verdict = overview.apps.find(({ subject }) => isSame(subject, object));
-  return { state: verdict?.state ?? "unknown", restarts: verdict?.restarts, problem: overview.problems.find(({ key }) => key === verdict?.problem) };
+  const problem = overview.problems.find(({ key }) => key === verdict?.problem);
+  // A server of an earlier release does not tell whether there is evidence.
+  return { state: verdict?.state ?? "unknown", hasEvidence: verdict?.has_evidence ?? true, restarts: verdict?.restarts, problem };
 }
 
 /** The class, the value, and the words below it. */
@@ -173,23 +177,78 @@ function uptimeBars({ days, hour, uptime, hourUptime }, ...captions) {
   return element("div", { class: "periods" }, bar("month", days, uptime, "30 days"), bar("hour", hour, hourUptime, "hour"), captions);
 }
 
-/** An app with all that its row shows, so that equal descriptions need no redrawing. */
-function describeApp(app) {
-  const record = past.apps.find(({ object }) => isSame(object, app)) ?? { days: [], hour: [] };
-  const days = Array.from({ length: 30 }, (_, index) => {
-    const start = past.firstDay + index * DAY;
-    return timeCell(record.days[index], start, DAY, start && date(start + DAY / 2));
-  });
+/** The seconds of several services in one span of time, as those of their app: it is as long down as the worst of them. */
+function worstSeconds(spans) {
+  const known = spans.filter((seconds) => seconds && sum(seconds));
+  const running = known.filter(([up, degraded, down]) => up + degraded + down);
+  const longest = (all, measure) => Math.max(0, ...all.map(measure));
+  const total = longest(running, ([up, degraded, down]) => up + degraded + down);
+  const down = longest(running, (seconds) => seconds[2]);
+  const degraded = Math.min(total - down, longest(running, (seconds) => seconds[1]));
+  return [total - down - degraded, degraded, down, longest(known, sum) - total];
+}
+
+/** The bars and the uptime of some services together. */
+function describePast(services) {
+  const records = past.apps.filter(({ object }) => services.some((service) => isSame(object, service)));
   // A server of an earlier release sends no hour.
-  const hour = Array.from({ length: HOUR_CELLS }, (_, index) => {
-    const before = (HOUR_CELLS - index) * STEP;
-    return timeCell(record.hour?.[index], past.now - before, STEP, `${before / 60} min ago`);
-  });
-  const { memory, disk, backup } = app;
+  const spans = (name, length) => Array.from({ length }, (_, index) => worstSeconds(records.map((record) => record[name]?.[index])));
+  const [days, hour] = [spans("days", 30), spans("hour", HOUR_CELLS)];
   return {
-    ...app, ...(areAppsKnown ? verdictOf(app) : { state: "unknown" }), days, hour, uptime: uptime(record.days), hourUptime: uptime(record.hour ?? []),
-    memory: memory && size(memory), backup: backup && backupState(backup),
-    disk: disk?.used == null ? disk?.capacity && ["", size(disk.capacity), "claimed"] : ["", size(disk.used), disk.capacity ? `of ${size(disk.capacity)}` : "disk"],
+    days: days.map((seconds, index) => {
+      const start = past.firstDay + index * DAY;
+      return timeCell(seconds, start, DAY, start && date(start + DAY / 2));
+    }),
+    hour: hour.map((seconds, index) => {
+      const before = (HOUR_CELLS - index) * STEP;
+      return timeCell(seconds, past.now - before, STEP, `${before / 60} min ago`);
+    }),
+    uptime: uptime(days),
+    hourUptime: uptime(hour),
+    earlierRestarts: sum(records.map((record) => record.earlierRestarts ?? 0)),
+  };
+}
+
+/** Only a backup measures what a volume holds. */
+function describeUsage({ memory, disk, backup }) {
+  return {
+    memory: memory && size(memory),
+    backup: backup && backupState(backup),
+    disk: disk?.used == null ? disk?.capacity && ["", size(disk.capacity), "claimed"] : ["", size(disk.used), disk.capacity ? `of ${size(disk.capacity)}` : "of data"],
+  };
+}
+
+/** A workload with all that its row shows, so that equal descriptions need no redrawing. */
+function describeService(service) {
+  const verdict = areAppsKnown ? verdictOf(service) : { state: "unknown" };
+  const history = describePast([service]);
+  return {
+    ...service, ...verdict, ...history, ...describeUsage(service),
+    restarts: verdict.restarts == null ? null : verdict.restarts + history.earlierRestarts,
+    // A server of an earlier release sends one link.
+    links: service.links ?? [service.link].filter(Boolean),
+  };
+}
+
+/** The same for the workloads of one app together. It has the state of the worst. */
+function describeApp(workloads) {
+  const services = workloads.map(describeService);
+  const rank = ({ state }) => ["up", "unknown", "starting", "degraded", "down"].indexOf(state);
+  const worst = services.reduce((first, second) => (rank(second) > rank(first) ? second : first));
+  const { namespace, appDisk, appBackup } = workloads[0];
+  const title = titleOf(worst);
+  if (services.length === 1) return { ...worst, title, services };
+
+  const id = `${namespace}/${title}`;
+  return {
+    ...describePast(services),
+    ...describeUsage({ memory: sum(workloads.map(({ memory }) => memory ?? 0)), disk: appDisk, backup: appBackup }),
+    id, title, namespace, services, state: worst.state,
+    isOpen: opened.get(id) ?? services.some(isCurrent),
+    hasEvidence: services.some(({ hasEvidence }) => hasEvidence),
+    problem: worst.problem ?? services.find(({ problem }) => problem)?.problem,
+    restarts: services.every(({ restarts }) => restarts == null) ? null : sum(services.map(({ restarts }) => restarts ?? 0)),
+    links: [...new Set(services.flatMap(({ links }) => links))],
   };
 }
 
@@ -201,33 +260,61 @@ function fact(name, [state, value, label]) {
 /** The project or release of a workload. A server of an earlier release sends none. */
 const titleOf = ({ app, name }) => app ?? name;
 
-/** Of each app, the workload in the worst state. */
-function worstOfEach(workloads) {
-  const rank = ({ state }) => ["up", "unknown", "starting", "degraded", "down"].indexOf(state);
-  const sorted = [...workloads].sort((first, second) => rank(first) - rank(second));
-  return [...new Map(sorted.map((workload) => [`${workload.namespace}/${titleOf(workload)}`, workload])).values()];
+/** The workloads of each app, in the order of their first. */
+function byApp(workloads) {
+  const groups = new Map();
+  for (const workload of workloads) {
+    const id = `${workload.namespace}/${titleOf(workload)}`;
+    groups.set(id, [...(groups.get(id) ?? []), workload]);
+  }
+  return [...groups.values()];
 }
 
-function appRow(app) {
-  const { name, namespace, link, image, version, ready, desired, state, restarts, problem } = app;
-  const program = image.split("@")[0].split("/").at(-1).split(":")[0];
-  return element("li", { class: APP_STATES[state] },
-    span("pill", state),
-    objectLink(app, element("strong", {}, titleOf(app)), span("muted", dotted(titleOf(app) !== name && name, namespace, ready > 0 && ready < desired && `${ready} of ${desired} ready`))),
-    element("div", { class: "about" },
-      link && element("a", { class: "open", href: link, target: "_blank", rel: "noreferrer" }, link.replace(/^https?:\/\/|\/$/g, "")),
-      element("span", { class: "muted version", title: image }, program === name ? version : `${program} ${version}`)),
-    uptimeBars(app), span("uptime", app.uptime || "–"),
+/** Without a health check or an answer, it is only known that the containers run. */
+const stateName = ({ state, hasEvidence }) => (state === "up" && !hasEvidence ? "running" : state);
+
+/** The row of an app or a service. `heading` is what a click on the row activates, and `note` follows the links. */
+function row(item, className, heading, note) {
+  const { links, state, restarts, problem } = item;
+  const link = (url) => element("a", { class: "open", href: url, target: "_blank", rel: "noreferrer" }, url.replace(/^https?:\/\/|\/$/g, ""));
+  return element("li", { class: `${APP_STATES[state]} ${className}`.trim() },
+    span("pill", stateName(item)), heading,
+    element("div", { class: "about" }, links.map(link), note),
+    uptimeBars(item), span("uptime", item.uptime || "–"),
     element("div", { class: "facts" },
       fact("restarts", ["", restarts == null ? "" : `${restarts}`, restarts === 1 ? "restart" : "restarts"]),
-      fact("memory", ["", app.memory, "memory"]), fact("storage", app.disk || ["", "", "disk"]), fact("backup", app.backup || ["", "", "backup"])),
+      fact("memory", ["", item.memory, "memory"]), fact("storage", item.disk || ["", "", "data"]), fact("backup", item.backup || ["", "", "backup"])),
     problem && element("p", { class: "reason", title: problem.cause }, problem.cause));
+}
+
+/** The row of one workload, which leads to its diagnosis. `details` follow the title. */
+function serviceRow(service, className, title, ...details) {
+  const { image, version, ready, desired } = service;
+  const program = image.split("@")[0].split("/").at(-1).split(":")[0];
+  const heading = objectLink(service, element("strong", {}, title), span("muted", dotted(...details, ready > 0 && ready < desired && `${ready} of ${desired} ready`)));
+  return row(service, className, heading, element("span", { class: "muted version", title: image }, `${program} ${version}`));
+}
+
+/** The row of an app, and while it is open, those of its services. */
+function appRows(app) {
+  const { id, title, name, namespace, services, isOpen } = app;
+  const place = namespace !== title && namespace;
+  if (services.length === 1) return serviceRow(app, "", title, name !== title && name, place);
+
+  const button = element("button", { type: "button", "aria-expanded": `${isOpen}`, "data-app": id }, element("strong", {}, title), span("muted", place));
+  button.addEventListener("click", () => {
+    opened.set(id, !isOpen);
+    drawApps();
+    $("apps").querySelector(`[data-app="${CSS.escape(id)}"]`)?.focus();
+  });
+  const own = row(app, "", button, span("muted", counted(services.length, "service")));
+  return [own, ...(isOpen ? services.map((service) => serviceRow(service, "service", service.name)) : [])];
 }
 
 const figure = (label, value, state) => element("div", { class: state }, element("dd", {}, `${value}`), element("dt", {}, label));
 
-function drawSummary(workloads) {
-  const all = worstOfEach(workloads);
+function drawSummary(all) {
+  const workloads = all.flatMap(({ services }) => services);
   const count = (state) => all.filter((app) => app.state === state).length;
   const are = (number, state) => `${counted(number, "app")} ${number === 1 ? "is" : "are"} ${state}`;
   const worst = ["down", "degraded", "starting", "unknown"].find(count);
@@ -237,7 +324,7 @@ function drawSummary(workloads) {
     : worst ? [APP_STATES[worst], are(count(worst), worst)]
     : count("up") ? ["ok", (isAll ? "All " : "") + are(count("up"), "up")] : ["skipped", "No app is running"];
   const others = overview.problems.length;
-  const names = all.filter((app) => app.state === worst).map(titleOf);
+  const names = all.filter((app) => app.state === worst).map(({ title }) => title);
   const note = !isKnown ? "" : worst ? names.slice(0, 4).join(", ") + (names.length > 4 ? ` and ${names.length - 4} more` : "")
     : others ? `${counted(others, "problem")} to look at`
     : past.incidents.length ? `The last problem ended ${age(past.incidents[0].to)}` : "";
@@ -251,26 +338,27 @@ function drawSummary(workloads) {
   draw("totals", totals, () => totals.map(([label, value, state]) => figure(label, value, value && state)));
 }
 
-/** The chosen app's own figures, above its diagnosis. */
+/** The chosen workload's own figures, above its diagnosis. */
 function drawApp(app) {
   draw("app", app ?? null, () => app && [
     uptimeBars(app, line(span("muted", "30 days ago"), span("muted end", "today")), line(span("muted", "last hour"))),
     element("dl", { class: "figures" },
-      figure(`${app.ready} of ${app.desired} ready`, app.state, `state ${APP_STATES[app.state]}`), figure("Uptime", app.uptime || "–"), figure("Restarts", app.restarts ?? "–"),
-      figure("Memory", app.memory || "–"), app.disk && figure(`Disk, ${app.disk[2]}`, app.disk[1]), app.backup && figure("Backup", app.backup[1], app.backup[0])),
+      figure(`${app.ready} of ${app.desired} ready`, stateName(app), `state ${APP_STATES[app.state]}`), figure("Uptime", app.uptime || "–"), figure("Restarts", app.restarts ?? "–"),
+      figure("Memory", app.memory || "–"), app.disk && figure(app.disk[2], app.disk[1]), app.backup && figure("Backup", app.backup[1], app.backup[0])),
   ]);
 }
 
 function drawApps() {
-  const all = apps.map(describeApp);
+  const all = byApp(apps).map(describeApp);
   drawSummary(all);
-  drawApp(all.find(isCurrent));
+  drawApp(all.flatMap(({ services }) => services).find(isCurrent));
 
   const words = $("filter").value.toLowerCase().split(/\s+/);
-  const matches = ({ namespace, app, name, image, link, state }) => words.every((word) => `${namespace} ${app ?? ""} ${name} ${image} ${link ?? ""} ${state}`.toLowerCase().includes(word));
+  const text = (service) => [service.namespace, titleOf(service), service.name, service.image, ...service.links, service.state, stateName(service)].join(" ");
+  const matches = ({ services }) => words.every((word) => services.some((service) => text(service).toLowerCase().includes(word)));
   const rank = (app) => Object.keys(APP_STATES).indexOf(app.state);
   const rows = all.filter(matches).sort((app, other) => rank(app) - rank(other));
-  draw("apps", [rows, chosen(), areAppsKnown], () => limited(rows, appRow, areAppsKnown && "No apps"));
+  draw("apps", [rows, chosen(), areAppsKnown], () => limited(rows, appRows, areAppsKnown && "No apps"));
 }
 
 async function refreshApps() {

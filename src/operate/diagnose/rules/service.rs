@@ -20,11 +20,11 @@ use crate::kind::Kind;
 use crate::probe::{Exchange, Probe, Reply};
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer};
+use crate::web::USUAL_PORTS;
 
 const MAX_PROBED_PODS: usize = 3;
 /// A program has this long to listen after its Pod has become ready, before a server tries its port.
 const LISTEN_SECONDS: i64 = 120;
-pub(super) const HTTP_PORTS: [i64; 4] = [80, 3000, 8000, 8080];
 /// Services without a selector whose endpoints are components, which have rules of their own.
 const BUILT_IN: &[(&str, &str)] = &[("default", "kubernetes"), ("kube-system", "kube-dns")];
 
@@ -410,7 +410,7 @@ fn speaks_http(port: &Value, pod: &Value, number: i64) -> bool {
     let mut probes = containers.flat_map(|one| {
         ["livenessProbe", "readinessProbe", "startupProbe"].map(|probe| &one[probe]["httpGet"])
     });
-    HTTP_PORTS.contains(&number)
+    USUAL_PORTS.contains(&number)
         || port["port"] == 80
         || names.any(is_named)
         || probes.any(|get| {

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::service;
 use crate::json::Json;
+use crate::web::USUAL_PORTS;
 
 fn has_word(port: &Value, words: &[&str]) -> bool {
     let mut own = port.text("name").split('-');
@@ -16,7 +16,7 @@ fn is_named_web(port: &Value) -> bool {
 
 /// Whether the name or a number of a Service's port suggests that browsers use it.
 pub(super) fn is_web(port: &Value) -> bool {
-    let is_usual = |field| service::HTTP_PORTS.contains(&port.int(field));
+    let is_usual = |field| USUAL_PORTS.contains(&port.int(field));
     is_named_web(port) || is_usual("port") || is_usual("targetPort")
 }
 

@@ -9,7 +9,7 @@ use super::{container, exposure, harm, node, service};
 use crate::json::Json;
 use crate::kind::{Kind, Subject, WORKLOADS};
 use crate::reader::Reader;
-use crate::web::{HTTP_CHECK, Survey, WebPort};
+use crate::web::{HTTP_CHECK, Survey, USUAL_PORTS, WebPort};
 
 const MAX_PODS: usize = 3;
 /// The values of `appProtocol` that take `GET /`.
@@ -139,7 +139,7 @@ fn of_workload(
 
     let is_web = |(number, usage): &(i64, Usage)| {
         !usage.has_other_protocol
-            && (usage.is_routed || usage.is_named_http || service::HTTP_PORTS.contains(number))
+            && (usage.is_routed || usage.is_named_http || USUAL_PORTS.contains(number))
     };
     let web = usages(reader, first, routed).into_iter().filter(is_web);
     Vec::from_iter(web.map(|(number, usage)| WebPort {

@@ -360,7 +360,7 @@ For another machine, print a kubeconfig:
   sudo sampan kubeconfig
 Add a node by pasting there the line that this prints:
   sudo sampan token create --print-join-command
-Or run the installer there with the token from {token}, unless you have revoked a node:
+Or run the installer there with the token from {token} (valid until `sampan node revoke` is first used):
   SAMPAN_URL=https://THIS-MACHINE:{port} SAMPAN_TOKEN=TOKEN
 Uninstall:
   sudo sampan uninstall",

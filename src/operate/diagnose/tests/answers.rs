@@ -41,12 +41,13 @@ fn refused() -> Fact {
 /// What `why wiki` says, and the ports that it has sent `GET /` to. `answer` gets each port.
 async fn ask(world: &World, answer: impl Fn(i64) -> Fact) -> (Overview, Vec<i64>) {
     let requested = RefCell::new(Vec::new());
-    let fetch = async |query: Query| match query {
-        Query::FrontPage { port, .. } => {
-            requested.borrow_mut().push(port);
-            answer(port)
-        }
-        _ => world.fetch(query).await,
+    let (log, answer) = (&requested, &answer);
+    let fetch = |query: Query| async move {
+        let Query::FrontPage { port, .. } = query else {
+            return world.fetch(query).await;
+        };
+        log.borrow_mut().push(port);
+        answer(port)
     };
     let facts = Facts {
         now: NOW,
@@ -54,7 +55,7 @@ async fn ask(world: &World, answer: impl Fn(i64) -> Fact) -> (Overview, Vec<i64>
         ..Facts::default()
     };
     let evaluate = |facts: &Facts, pending: &_| (true, rules::overview(facts, pending, ""));
-    let overview = gather::gather(facts, DETAIL_TIMEOUT, |query| fetch(query), evaluate).await;
+    let overview = gather::gather(facts, DETAIL_TIMEOUT, fetch, evaluate).await;
     let mut requested = requested.take();
     requested.sort_unstable();
     (overview.of_app("wiki").unwrap(), requested)

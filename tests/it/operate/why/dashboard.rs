@@ -156,18 +156,20 @@ fn nodes_and_namespaces(scene: &Scene<'_>, browser: &Browser<'_>) {
 fn an_app_opens_to_its_services(scene: &Scene<'_>, browser: &Browser<'_>) {
     let ports = json!([{"containerPort": 8080, "hostPort": 8091}, {"containerPort": 6379, "hostPort": 6379}]);
     scene.workload("Deployment", "web", json!({}), json!({"ports": ports}));
-    scene.kubectl("label deployment blog web app.kubernetes.io/instance=wiki");
+    scene.workload("Deployment", "cache", json!({}), json!({}));
+    scene.kubectl("label deployment cache web app.kubernetes.io/instance=wiki");
     let texts = |selector: &str| {
         let all = format!("[...document.querySelectorAll('#apps {selector}')]");
         browser.evaluate(&format!("{all}.map(node => node.textContent).sort()"))
     };
     browser.wait_for("#apps li:has(button) .about", "2 services");
     browser.wait_for("#apps li:has(button) .open", ":8091");
-    assert_eq!(texts("strong"), json!(["shop", "wiki"]));
-    assert_eq!(texts(".open").as_array().map(Vec::len), Some(1));
+    assert_eq!(texts("strong"), json!(["blog", "shop", "wiki"]));
+    let links = texts("li:has(button) .open");
+    assert_eq!(links.as_array().map(Vec::len), Some(1));
 
     browser.evaluate("document.querySelector('#apps button').click()");
-    assert_eq!(texts(".service strong"), json!(["blog", "web"]));
+    assert_eq!(texts(".service strong"), json!(["cache", "web"]));
     // The service has the name of its image.
     assert_eq!(texts(".service .version"), json!(["web 1", "web 1"]));
     browser.wait_for("#apps .service:not(:has(.open)) .pill", "Running");

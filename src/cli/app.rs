@@ -10,13 +10,14 @@ use sampan_types::app::AppKind;
 use sampan_volumes_backup_commands::{AppContents, Operator, RestoreRequest};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::snapshot::Snapshot;
+use sampan_volumes_backup_node::relative_path;
 use sampan_volumes_backup_repository::restic::Restic;
 use serde_json::{Value, json};
 
 use crate::action::actions;
 use crate::backup::relative;
 use crate::volume::console::Terminal;
-use crate::{connection, print, undo, volume};
+use crate::{connection, print, undo, volume, wording};
 
 const NAME: &str = "NAME";
 const NAMESPACE: &str = "namespace";
@@ -77,19 +78,33 @@ pub(crate) fn cli() -> Command {
 }
 
 /// The flags that `sampan compose restore` has too.
-pub(crate) fn restore_arguments() -> [Arg; 3] {
+pub(crate) fn restore_arguments() -> [Arg; 4] {
     [
         volume::at_argument(),
+        Arg::new(volume::PATH)
+            .long(volume::PATH)
+            .value_name("PATH")
+            .conflicts_with("include")
+            .help("Restore only this file, directory or volume, such as ./data/notes.txt or pgdata/base"),
         undo::include_argument(),
         volume::yes_argument(),
     ]
 }
 
-pub(crate) fn restore_request(
+pub(crate) async fn restore_request(
+    operator: &Operator,
     matches: &ArgMatches,
     app: &AppContents,
-) -> std::io::Result<RestoreRequest> {
+) -> anyhow::Result<RestoreRequest> {
+    let mut part = None;
+    if let Some(text) = matches.get_one::<String>(volume::PATH) {
+        let titles = operator.volume_titles().await?;
+        let (claim, path) = titles.locate(app, text, &volume::claims::working_dir())?;
+        let path = Some(path.to_string_lossy()).filter(|path| !path.is_empty());
+        part = Some((claim, path.as_deref().map(relative_path).transpose()?));
+    }
     Ok(RestoreRequest {
+        part,
         at: matches.get_one(volume::AT).copied(),
         included: undo::included(matches, Some(app))?,
     })
@@ -115,6 +130,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             terminal.clone(),
         );
         let apps = operator.apps(text(NAMESPACE)).await?;
+        wording::load_titles(&operator).await;
         let mut invocation = Invocation {
             matches,
             operator: &operator,
@@ -135,8 +151,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             local: None,
             settings: settings.clone(),
         };
-        let project =
-            is_for_compose.then(|| Session::new(access, &app.app.namespace, terminal.clone()));
+        let project = is_for_compose.then(|| Session::new(access, &app.title, terminal.clone()));
+        if is_for_compose {
+            wording::add_project_flag("-p", &app.title);
+        }
         invocation.project = project.as_ref();
         volume::run_or_abandon(
             project.as_ref().map_or(&operator, Session::operator),
@@ -175,7 +193,7 @@ impl Invocation<'_> {
                 anyhow::ensure!(errors.is_empty(), errors.join("\n"));
             }
             Action::Restore => {
-                let request = restore_request(self.matches, app)?;
+                let request = restore_request(self.operator, self.matches, app).await?;
                 self.say(match self.project {
                     Some(session) => session.restore(None, &request).await?,
                     None => self.operator.restore_app(app, &request).await?,
@@ -267,7 +285,7 @@ impl Invocation<'_> {
             .get_one::<String>(OUTPUT)
             .is_some_and(|format| format == "json");
         self.say(if is_json {
-            format!("{json:#}").lines().map(str::to_owned).collect()
+            vec![format!("{json:#}")]
         } else {
             lines
         });

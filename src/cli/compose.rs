@@ -27,8 +27,9 @@ use serde_json::json;
 
 use self::flags::{Action, COMMAND, SERVICE};
 use crate::volume::ABANDON_TIMEOUT;
+use crate::volume::claims::compose_claim;
 use crate::volume::console::Terminal;
-use crate::{cluster_access, connection, print, tools};
+use crate::{cluster_access, connection, print, tools, wording};
 
 pub(crate) use self::flags::cli;
 
@@ -40,6 +41,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             flags::advice_for(name)
         );
     };
+    repeat_project_flags(matches);
     let mut invocation = Invocation {
         action,
         arguments,
@@ -49,6 +51,21 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         .find_user()
         .and_then(|()| invocation.run())
         .map_err(|error| anyhow::anyhow!(sampan_util::chain(&*error)))
+}
+
+/// Has the next steps in messages choose the same project.
+fn repeat_project_flags(matches: &ArgMatches) {
+    for (id, flag) in [
+        ("file", "-f"),
+        ("project-name", "-p"),
+        ("profile", "--profile"),
+        ("env-file", "--env-file"),
+        ("project-directory", "--project-directory"),
+    ] {
+        for value in matches.get_raw(id).into_iter().flatten() {
+            wording::add_project_flag(flag, &value.to_string_lossy());
+        }
+    }
 }
 
 fn load_options(matches: &ArgMatches) -> anyhow::Result<LoadOptions> {
@@ -182,8 +199,22 @@ impl Invocation<'_> {
                 name,
                 terminal.clone(),
             );
+            let work = async {
+                let names_volumes = matches!(
+                    self.action,
+                    Action::Up | Action::Down | Action::Undo | Action::Restore
+                );
+                if names_volumes {
+                    wording::load_titles(session.operator()).await;
+                }
+                let lines = Box::pin(self.run_in(&session, project)).await?;
+                if self.action == Action::Up {
+                    wording::load_titles(session.operator()).await;
+                }
+                anyhow::Ok(lines)
+            };
             let result = tokio::select! {
-                result = Box::pin(self.run_in(&session, project)) => Some(result),
+                result = work => Some(result),
                 _ = tokio::signal::ctrl_c() => None,
             };
             terminal.clear();
@@ -210,7 +241,13 @@ impl Invocation<'_> {
     ) -> anyhow::Result<Vec<String>> {
         let loaded = || project.context("this command needs the project's files");
         match self.action {
-            Action::Up => return Ok(session.up(loaded()?, &self.up_options()?).await?),
+            Action::Up => {
+                let mut options = self.up_options()?;
+                for (name, _) in options.sizes.iter_mut().filter(|size| !size.0.is_empty()) {
+                    *name = compose_claim(&loaded()?.directory, name);
+                }
+                return Ok(session.up(loaded()?, &options).await?);
+            }
             Action::Down if self.flag("copy-back") => {
                 let options = self.down_options(project);
                 return Ok(session
@@ -223,18 +260,16 @@ impl Invocation<'_> {
                 let mut request = crate::undo::request_for_app(
                     self.arguments,
                     &app,
-                    &format!("sampan compose -p {} undo", shell_word(&app.app.name)),
+                    &format!("sampan compose -p {} undo", shell_word(&app.title)),
                 )?;
                 request.is_strict = false;
                 return Ok(session.undo(project, request).await?);
             }
             Action::Restore => {
-                return Ok(session
-                    .restore(
-                        project,
-                        &crate::app::restore_request(self.arguments, &session.app().await?)?,
-                    )
-                    .await?);
+                let app = session.app().await?;
+                let request =
+                    crate::app::restore_request(session.operator(), self.arguments, &app).await?;
+                return Ok(session.restore(project, &request).await?);
             }
             Action::List => return list::lines(self.arguments, self.is_json()).await,
             Action::Ps => return Ok(self.ps_lines(session.ps(project, &self.services()).await?)),

@@ -149,7 +149,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("app list", &["sudo sampan app list"]),
     ("app backup", &["sudo sampan app backup gitea"]),
     ("app snapshots", &["sudo sampan app snapshots gitea"]),
-    ("app restore", &["sudo sampan app restore gitea", "sudo sampan app restore gitea --at 2d"]),
+    ("app restore", &["sudo sampan app restore gitea", "sudo sampan app restore gitea --at 2d --path ./data/app.ini"]),
     ("app undo", &["sudo sampan app undo photos", "sudo sampan app undo photos --exclude cache"]),
     ("volume", &["sudo sampan volume list", "sudo sampan volume restore photos -n media --at 3h"]),
     ("volume list", &["sudo sampan volume list", "sudo sampan volume list -n media -o json"]),

@@ -49,6 +49,7 @@ mod upgrade;
 mod version;
 mod volume;
 mod why;
+mod wording;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -351,6 +352,7 @@ fn dispatch(matches: &ArgMatches) -> anyhow::Result<()> {
     for warning in unused_flags::warnings(&path, given) {
         print::warn(format_args!("sampan: warning: {warning}"));
     }
+    wording::begin(name);
     irreversible::confirm(&path, given)?;
     match find(name) {
         Some(command) => (command.run)(arguments),

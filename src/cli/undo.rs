@@ -10,12 +10,13 @@ use sampan_diagnose::kind::{Kind, SubjectError, check_name};
 use sampan_types::app::AppKind;
 use sampan_util::text::shell_word;
 use sampan_volumes_backup_commands::{AppContents, Operator, UndoRequest};
+use sampan_volumes_backup_core::plan::titles::TitleMatch;
 use sampan_volumes_backup_core::update::undo::{UndoSubject, UpdateChoice};
 
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::volume::console::Terminal;
-use crate::{print, volume};
+use crate::{print, volume, wording};
 
 const SUBJECT: &str = "KIND/NAME";
 const NAMESPACE: &str = "namespace";
@@ -165,6 +166,34 @@ pub(crate) fn choice(matches: &ArgMatches) -> UpdateChoice {
     }
 }
 
+/// Replaces the titles of volumes with their claims.
+async fn resolve_titles(
+    operator: &Operator,
+    matches: &ArgMatches,
+    request: &mut UndoRequest,
+) -> anyhow::Result<()> {
+    let titles = operator.volume_titles().await?;
+    let working_dir = volume::claims::working_dir();
+    let resolve = |text: &str, name: &mut String| {
+        if let Some(TitleMatch::Exact(claim)) =
+            titles.find(text, Some(&request.namespace), &working_dir)?
+        {
+            *name = claim.name;
+        }
+        anyhow::Ok(())
+    };
+    if let UndoSubject::Claim(name) = &mut request.subject {
+        resolve(&name.clone(), name)?;
+        check_name(name)?;
+    }
+    let included = values(matches, INCLUDE).zip(&mut request.included);
+    for (text, name) in included.chain(values(matches, EXCLUDE).zip(&mut request.excluded)) {
+        resolve(text, name)?;
+    }
+    wording::add_titles(titles);
+    Ok(())
+}
+
 fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
     let text = |id| {
         matches
@@ -172,10 +201,18 @@ fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
             .context("an argument is missing")
     };
     let expected = "name a Deployment, StatefulSet, DaemonSet or CronJob, such as deployment/web, or else a claim as pvc/NAME";
-    let named = match Subject::parse(text(SUBJECT)?, text(NAMESPACE)?) {
+    // A title is no valid name, and is checked once it is resolved.
+    let title = text(SUBJECT)?.strip_prefix("pvc/");
+    let parsed = Subject::parse(title.map_or(text(SUBJECT)?, |_| "pvc/a"), text(NAMESPACE)?);
+    let mut named = match parsed {
         Err(SubjectError::Format(_) | SubjectError::Kind(_)) => anyhow::bail!(expected),
         parsed => parsed?,
     };
+    let mut arguments = named.arguments();
+    if let Some(title) = title {
+        title.clone_into(&mut named.name);
+        arguments = format!("{} -n {}", shell_word(text(SUBJECT)?), named.namespace);
+    }
     let subject = match named.kind {
         Kind::PersistentVolumeClaim => UndoSubject::Claim(named.name.clone()),
         Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet | Kind::CronJob => {
@@ -184,7 +221,7 @@ fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
         _ => anyhow::bail!(expected),
     };
     Ok(UndoRequest {
-        command: format!("sampan undo {}{}", named.arguments(), exclusions(matches)),
+        command: format!("sampan undo {arguments}{}", exclusions(matches)),
         namespace: named.namespace,
         subject,
         choice: choice(matches),
@@ -195,12 +232,13 @@ fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let request = request(matches)?;
+    let mut request = request(matches)?;
     let settings = connection::settings(matches)?;
     let terminal = Arc::new(Terminal::new(matches.get_flag(YES)));
     connection::block_on(async {
         let client = Client::new(Arc::new(connection::admin(&settings, "undo")?));
         let operator = Operator::new(client, settings.clone(), terminal.clone());
+        resolve_titles(&operator, matches, &mut request).await?;
         volume::run_or_abandon(
             &operator,
             &terminal,

@@ -1,11 +1,13 @@
 //! `sampan volume`: lists, backs up, restores, moves and converts `local-path` and `replicated` volumes.
 
+pub(crate) mod claims;
 pub(crate) mod console;
 pub(crate) mod report;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_client::{Client, ObjectKey};
 use sampan_config::{Settings, units};
@@ -36,7 +38,7 @@ pub(crate) const AT: &str = "at";
 const SNAPSHOT: &str = "snapshot";
 const TO_CLAIM: &str = "to-claim";
 const FROM_TRASH: &str = "from-trash";
-const PATH: &str = "path";
+pub(crate) const PATH: &str = "path";
 const PARTIAL: &str = "partial";
 const AS_NEWEST: &str = "as-newest";
 const EMPTY: &str = "empty";
@@ -105,7 +107,7 @@ fn restore_command() -> Command {
     let about = "Replace a claim's data from a snapshot or the trash, or restore it into a new claim; \
                  replaced data is moved aside";
     let claims = claims_argument().required(true).help(
-        "PersistentVolumeClaims; if a Pod has several, name them all to restore them together",
+        "Claims, or Compose volumes such as ./data; if a Pod has several, name them all to restore them together",
     );
     let snapshot = Arg::new(SNAPSHOT)
         .long(SNAPSHOT)
@@ -223,13 +225,13 @@ fn flag(id: &'static str) -> Arg {
 }
 
 fn claim_argument() -> Arg {
-    name_argument(CLAIM).help("The PersistentVolumeClaim")
+    Arg::new(CLAIM).help("The claim, or a Compose volume such as ./data")
 }
 
 fn claims_argument() -> Arg {
-    name_argument(CLAIM)
+    Arg::new(CLAIM)
         .num_args(1..)
-        .help("PersistentVolumeClaims [default: all]")
+        .help("Claims, or Compose volumes such as ./data [default: all]")
 }
 
 pub(crate) fn yes_argument() -> Arg {
@@ -270,7 +272,11 @@ fn run_action(action: Action, matches: &ArgMatches) -> anyhow::Result<()> {
     connection::block_on(async {
         let client = Client::new(Arc::new(connection::admin(&settings, "volume")?));
         let operator = Operator::new(client.clone(), settings.clone(), terminal.clone());
+        let texts = matches.try_get_many(CLAIM).unwrap_or_default();
+        let texts = Vec::from_iter(texts.into_iter().flatten());
+        let namespace = matches.try_get_one::<String>(NAMESPACE).unwrap_or_default();
         let invocation = Invocation {
+            claims: claims::resolve(&operator, &texts, namespace.map(String::as_str)).await?,
             matches,
             settings: &settings,
             client,
@@ -304,6 +310,8 @@ pub(crate) async fn run_or_abandon(
 }
 
 struct Invocation<'a> {
+    /// Those that the owner has named.
+    claims: Vec<ObjectKey>,
     matches: &'a ArgMatches,
     settings: &'a Settings,
     client: Client,
@@ -313,7 +321,7 @@ struct Invocation<'a> {
 
 impl Invocation<'_> {
     async fn run(&self, action: Action) -> anyhow::Result<()> {
-        if matches!(action, Action::List | Action::Backup) && self.claims().is_empty() {
+        if matches!(action, Action::List | Action::Backup) && self.claims.is_empty() {
             warn_of_uncovered(self.operator, self.text(NAMESPACE)).await?;
         }
         match action {
@@ -336,24 +344,14 @@ impl Invocation<'_> {
             .map(String::as_str)
     }
 
-    fn key(&self, name: &str) -> ObjectKey {
-        ObjectKey::new(self.text(NAMESPACE).unwrap_or("default"), name)
-    }
-
-    fn claims(&self) -> Vec<ObjectKey> {
-        let names = std::collections::BTreeSet::from_iter(
-            self.matches
-                .try_get_many::<String>(CLAIM)
-                .unwrap_or_default()
-                .into_iter()
-                .flatten(),
-        );
-        names.into_iter().map(|name| self.key(name)).collect()
+    /// For a command that takes one.
+    fn claim(&self) -> anyhow::Result<&ObjectKey> {
+        self.claims.first().context("name a claim")
     }
 
     /// `claim` is `NAMESPACE/NAME`.
     fn selects(&self, claim: &str) -> bool {
-        match &self.claims()[..] {
+        match &self.claims[..] {
             [] => self
                 .text(NAMESPACE)
                 .is_none_or(|namespace| claim.split('/').next() == Some(namespace)),
@@ -422,7 +420,7 @@ impl Invocation<'_> {
             );
         }
         if let Some(missing) = self
-            .claims()
+            .claims
             .iter()
             .find(|claim| volumes.iter().all(|(volume, _)| volume.claim != **claim))
         {
@@ -442,7 +440,7 @@ impl Invocation<'_> {
     }
 
     async fn back_up(&self) -> anyhow::Result<()> {
-        let mut claims = self.claims();
+        let mut claims = self.claims.clone();
         if let (true, Some(namespace)) = (claims.is_empty(), self.text(NAMESPACE)) {
             let all = self.operator.volumes().await?.into_iter();
             let wanted = all.filter(|(volume, frequency)| {
@@ -520,13 +518,24 @@ impl Invocation<'_> {
     }
 
     async fn restore(&self) -> anyhow::Result<()> {
-        let (claims, selection, node) = (self.claims(), self.selection(), self.text(NODE));
+        let (claims, selection, node) = (&self.claims, self.selection(), self.text(NODE));
+        anyhow::ensure!(
+            claims
+                .windows(2)
+                .all(|pair| pair[0].namespace == pair[1].namespace),
+            "nothing was changed: these claims are of several namespaces; restore each one's by itself"
+        );
         let (placed, errors) = match (self.text(TO_CLAIM), &claims[..]) {
-            (None, _) => self.operator.restore(&claims, &selection, node).await?,
+            (None, _) => self.operator.restore(claims, &selection, node).await?,
             (Some(new), [claim]) => (
                 vec![
                     self.operator
-                        .restore_to(claim, &self.key(new), &selection, node)
+                        .restore_to(
+                            claim,
+                            &ObjectKey::new(&claim.namespace, new),
+                            &selection,
+                            node,
+                        )
                         .await?,
                 ],
                 Vec::new(),
@@ -539,7 +548,7 @@ impl Invocation<'_> {
     }
 
     async fn trash(&self) -> anyhow::Result<()> {
-        let mut entries = self.operator.trash(&self.claims()).await?;
+        let mut entries = self.operator.trash(&self.claims).await?;
         entries.retain(|entry| self.selects(&entry.claim));
         if !self.matches.get_flag(EMPTY) {
             self.note_unclaimed().await?;
@@ -557,8 +566,8 @@ impl Invocation<'_> {
     async fn relocate(&self) -> anyhow::Result<()> {
         let (to, selection) = (self.text(TO).unwrap_or_default(), self.selection());
         let Some(from) = self.text(ALL_FROM) else {
-            let claim = self.key(self.text(CLAIM).unwrap_or_default());
-            self.show_placed(&self.operator.relocate(&claim, to, &selection).await?);
+            let claim = self.claim()?;
+            self.show_placed(&self.operator.relocate(claim, to, &selection).await?);
             return Ok(());
         };
         let mut volumes = self.operator.volumes().await?;
@@ -586,12 +595,12 @@ impl Invocation<'_> {
     }
 
     async fn convert(&self) -> anyhow::Result<()> {
-        let claim = self.key(self.text(CLAIM).unwrap_or_default());
+        let claim = self.claim()?;
         let placed = match (self.text(TO), self.matches.get_one(SIZE).copied()) {
             (Some(replicated::CLASS), size) => {
-                self.operator.convert_to_replicated(&claim, size).await?
+                self.operator.convert_to_replicated(claim, size).await?
             }
-            (_, None) => self.operator.convert_to_local(&claim).await?,
+            (_, None) => self.operator.convert_to_local(claim).await?,
             (_, Some(_)) => anyhow::bail!("a local-path volume has no fixed size; remove --{SIZE}"),
         };
         self.show_placed(&placed);
@@ -599,8 +608,8 @@ impl Invocation<'_> {
     }
 
     async fn promote(&self) -> anyhow::Result<()> {
-        let [claim, node] = [CLAIM, NODE].map(|id| self.text(id).unwrap_or_default());
-        self.show_placed(&self.operator.promote(&self.key(claim), node).await?);
+        let node = self.text(NODE).unwrap_or_default();
+        self.show_placed(&self.operator.promote(self.claim()?, node).await?);
         Ok(())
     }
 

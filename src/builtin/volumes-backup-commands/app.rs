@@ -8,11 +8,13 @@ use sampan_client::{ListParams, ObjectKey};
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Copies;
+use sampan_volumes_backup_core::plan::titles::VolumeTitles;
 use sampan_volumes_backup_core::plan::users::other_writers;
 use sampan_volumes_backup_core::plan::{apps, restore, runs};
 use sampan_volumes_backup_core::schedule::Frequency;
-use sampan_volumes_backup_core::task::Captured;
+use sampan_volumes_backup_core::task::{Captured, Extent};
 use sampan_volumes_backup_core::update::record::UpdateKind;
+use sampan_volumes_backup_repository::config::Config;
 
 use crate::undo::sharing::is_named;
 use crate::{AppContents, Operator, Selection};
@@ -22,6 +24,8 @@ pub struct RestoreRequest {
     pub at: Option<Timestamp>,
     /// The claims or absolute directories that are restored although they hold another app's data, or have opted out.
     pub included: Vec<String>,
+    /// The only claim to restore, and the file or directory in it, unless it is all of it.
+    pub part: Option<(ObjectKey, Option<String>)>,
 }
 
 /// A claim, with its volume unless that was deleted.
@@ -39,6 +43,31 @@ impl Operator {
             &claims,
             &self.list_json("Namespace", "", &all).await?,
         ))
+    }
+
+    /// What the owner calls the claims of all namespaces.
+    pub async fn volume_titles(&self) -> anyhow::Result<VolumeTitles> {
+        let all = ListParams::default();
+        Ok(VolumeTitles::of(
+            &self.list_json("PersistentVolumeClaim", "", &all).await?,
+            &self.list_json("Namespace", "", &all).await?,
+        ))
+    }
+
+    /// Whether a claim that does not exist has left data behind. Fails if that is unknown.
+    pub async fn has_copies(&self, claim: &ObjectKey) -> anyhow::Result<bool> {
+        let name = claim_name(claim);
+        let unused = self.unused().await?;
+        if unused.iter().any(|volume| volume.claim == name)
+            || !self.trash(std::slice::from_ref(claim)).await?.is_empty()
+        {
+            return Ok(true);
+        }
+        if Config::load(&self.client).await?.policy().is_none() {
+            return Ok(false);
+        }
+        let snapshots = self.snapshots().await?;
+        Ok(snapshots.iter().any(|snapshot| snapshot.host == name))
     }
 
     /// Backs up the app's volumes, those of one node at one instant. Also returns the failures.
@@ -109,15 +138,26 @@ impl Operator {
     ) -> anyhow::Result<Vec<String>> {
         self.restic().await?;
         self.app.get_or_init(|| app.clone());
-        let mut targets = self.targets(app, &request.included).await?;
-        self.leave_shared(app, &request.included, &mut targets)
-            .await?;
+        let mut scope = app.clone();
+        let mut included = request.included.clone();
+        if let Some((claim, _)) = &request.part {
+            scope.claims.retain(|name, _| *name == claim.name);
+            included = vec![claim.name.clone()];
+        }
+        let mut targets = self.targets(&scope, &included).await?;
+        if request.part.is_none() {
+            self.leave_shared(app, &included, &mut targets).await?;
+        }
 
         let selection = Selection {
             at: request.at,
+            extent: Extent {
+                path: request.part.as_ref().and_then(|(_, path)| path.clone()),
+                ..Extent::default()
+            },
             ..Selection::default()
         };
-        let copies = self.copies(&app.claim_keys(), &selection).await?;
+        let copies = self.copies(&scope.claim_keys(), &selection).await?;
         targets.retain(|(claim, volume)| {
             let has_snapshot = copies.snapshots.iter().any(|snapshot| {
                 snapshot.host == claim_name(claim)
@@ -147,9 +187,11 @@ impl Operator {
                 .unwrap_or_default(),
             app.app.arguments()
         );
-        self.check_is_one_run(app, &targets, &copies, &selection)
-            .await
-            .context("nothing was changed")?;
+        if selection.extent.path.is_none() {
+            self.check_is_one_run(app, &targets, &copies, &selection)
+                .await
+                .context("nothing was changed")?;
+        }
 
         let claims = Vec::from_iter(targets.into_iter().map(|(claim, _)| claim));
         let (restored, errors) = self.restore(&claims, &selection, None).await?;

@@ -19,6 +19,7 @@ pub mod selection;
 pub mod source;
 #[cfg(test)]
 mod tests;
+pub mod titles;
 pub mod unreadable;
 pub mod users;
 

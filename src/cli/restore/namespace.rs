@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_config::Settings;
 use sampan_volumes_backup_commands::{Console as _, Operator, SavedNamespace};
+use sampan_volumes_backup_core::plan::titles::VolumeTitles;
 use sampan_volumes_backup_core::snapshot::{self, CLUSTER};
 use sampan_volumes_backup_repository::{cluster, owner_password};
 
@@ -61,6 +62,14 @@ pub(super) async fn run(
         }
     };
 
+    let of_kind = |kind: &str| {
+        let all = saved.objects.iter().map(|object| &object.saved);
+        Vec::from_iter(all.filter(|object| object["kind"] == kind).cloned())
+    };
+    crate::wording::add_titles(VolumeTitles::of(
+        &of_kind("PersistentVolumeClaim"),
+        &of_kind("Namespace"),
+    ));
     let restored = operator.restore_namespace(&saved, &origin).await;
     terminal.clear();
     let restored = restored?;

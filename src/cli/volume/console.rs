@@ -99,7 +99,7 @@ impl Console for Terminal {
             print::warn(question);
             anyhow::bail!("nothing was changed; without a terminal, add --yes");
         }
-        let question = sampan_util::text::printable(question);
+        let question = sampan_util::text::printable(&crate::wording::adapt(question));
         drop(write!(std::io::stderr(), "{question} [y/N] "));
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;

@@ -180,7 +180,8 @@ pub(super) fn unclaimed_table(volumes: &[UnusedVolume]) -> Vec<String> {
     for (row, volume) in rows.zip(volumes) {
         lines.push(row);
         lines.push(format!("  path:    {}", volume.path.display()).replace(is_unprintable, " "));
-        lines.push(format!("  restore: {}", volume.command()));
+        let command = crate::wording::adapt(&format!(" {}", volume.command()));
+        lines.push(format!("  restore:{command}"));
     }
     lines
 }

@@ -29,6 +29,8 @@ mod volumes;
 mod vpn;
 mod workload;
 
+pub use self::binds::claim_name as claim_of_directory;
+
 use std::collections::BTreeSet;
 
 use sampan_types::keys::COMPOSE_NAME;

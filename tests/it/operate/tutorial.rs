@@ -65,7 +65,7 @@ fn follow(machine: &Machine, step: &str) {
 fn the_first_tutorial_works_as_it_is_written() {
     let machine = Machine::new("tutorial");
     machine.shell(&format!("mount -t tmpfs home {HOME} && mount -t tmpfs usb /mnt && mkdir /mnt/usb && echo 10.97.0.1 notes.local >>/etc/hosts"));
-    machine.fake("sudo", r#"exec "$@""#);
+    machine.fake("sudo", r#"SUDO_USER=root exec "$@""#);
     run(&mut machine.install(&["server", "--node-name=pi1", "--data-dir", &machine.data_dir]));
 
     let page = std::fs::read_to_string(format!("{CLONE}/docs/tutorial.md")).unwrap();

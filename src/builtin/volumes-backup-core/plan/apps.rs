@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_types::app::{App, AppKind, volume_title, workload_of};
+use sampan_types::keys;
 use serde_json::Value;
 
 use crate::update::undo::UndoSubject;
@@ -13,6 +14,8 @@ use crate::update::workload;
 #[derive(Debug, Clone)]
 pub struct AppContents {
     pub app: App,
+    /// What the owner calls it. A project such as `my_app` has a namespace with another name.
+    pub title: String,
     /// Each as `KIND/NAME`.
     pub workloads: BTreeSet<String>,
     /// By their names: what the owner calls them. One that a workload names may have been deleted.
@@ -32,6 +35,21 @@ pub enum LookupError {
 }
 
 impl AppContents {
+    pub(super) fn empty(app: &App, namespaces: &[Value]) -> Self {
+        let project = namespaces
+            .iter()
+            .find(|namespace| namespace.name() == app.namespace)
+            .and_then(|namespace| namespace.annotation(keys::COMPOSE_NAME))
+            .filter(|_| app.kind == AppKind::ComposeProject);
+        Self {
+            app: app.clone(),
+            title: project.unwrap_or(app.title()).to_owned(),
+            workloads: BTreeSet::new(),
+            claims: BTreeMap::new(),
+            written: BTreeSet::new(),
+        }
+    }
+
     pub fn claim_keys(&self) -> Vec<ObjectKey> {
         self.claims
             .keys()
@@ -56,7 +74,11 @@ impl AppContents {
 
     /// The app of this name. A workload needs its kind only beside a namesake in its namespace.
     pub fn find(mut all: Vec<Self>, name: &str) -> Result<Self, LookupError> {
-        let is_exact = |found: &Self| found.app.name.eq_ignore_ascii_case(name);
+        let is_exact = |found: &Self| {
+            let is_project = found.app.kind == AppKind::ComposeProject;
+            found.app.name.eq_ignore_ascii_case(name)
+                || (is_project && found.title.eq_ignore_ascii_case(name))
+        };
         let exact = Vec::from_iter(
             all.iter()
                 .filter(|found| is_exact(found))
@@ -92,12 +114,7 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
                 .unwrap_or(&Value::Null),
         )
     };
-    let empty = |app: &App| AppContents {
-        app: app.clone(),
-        workloads: BTreeSet::new(),
-        claims: BTreeMap::new(),
-        written: BTreeSet::new(),
-    };
+    let empty = |app: &App| AppContents::empty(app, namespaces);
     let mut apps = BTreeMap::new();
     // Only a Compose service runs again after its Job has ended.
     let is_current = |object: &&Value| {

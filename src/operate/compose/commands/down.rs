@@ -133,8 +133,9 @@ impl Session {
         let mut lines = Vec::new();
         if !trashed.is_empty() {
             lines.push(format!(
-                "Volumes moved to the trash: {}. `sampan volume restore NAME -n {}` brings one back.",
+                "Volumes moved to the trash: {}. `sampan volume restore {} -n {}` brings them back.",
                 trashed.join(", "),
+                trashed.join(" "),
                 self.namespace
             ));
         }

@@ -174,7 +174,7 @@ pub(super) fn all(context: &Context) -> Vec<Bind> {
 }
 
 /// Returns the name of a host path's claim or volume.
-pub(super) fn claim_name(path: &Path) -> String {
+pub fn claim_name(path: &Path) -> String {
     names::hashed(
         &path.file_name().unwrap_or_default().to_string_lossy(),
         &path.to_string_lossy(),

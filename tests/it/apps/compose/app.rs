@@ -61,6 +61,7 @@ fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
     assert_eq!(append(host, "4"), ["old 1234", "old 123x4"]);
 
     a_project_is_restored_without_a_trace_or_its_shared_directory(host);
+    one_file_comes_back_by_the_owners_names(host);
 }
 
 fn a_project_is_restored_without_a_trace_or_its_shared_directory(host: &Host) {
@@ -91,6 +92,24 @@ fn a_project_is_restored_without_a_trace_or_its_shared_directory(host: &Host) {
     assert_has(
         &host.run("", "sampan replaced"),
         &["WAY BACK", "player/.sampan-backup"],
+    );
+}
+
+fn one_file_comes_back_by_the_owners_names(host: &Host) {
+    host.run("player/data", "rm records; printf later >other");
+    assert_has(
+        &host.run("", "sampan app restore player --path data/records --yes"),
+        &["Restored records from snapshot", "of ./data (player)"],
+    );
+    assert_eq!(host.run("player/data", "paste records other"), "1\tlater");
+
+    assert_has(
+        &host.run("player", "sampan volume list data"),
+        &[" ./data "],
+    );
+    assert_has(
+        &host.refusal("", "sampan volume backup ./data"),
+        &["`./data -n archive`, `./data -n player`"],
     );
 }
 

@@ -169,7 +169,8 @@ fn a_namespace_is_applied_again(home: &Home, server: &Sampan) {
     succeed(server, &format!("backup -o {backup}"));
     let said = succeed(server, &format!("restore --namespace home {backup}"));
     assert!(!said.contains("No object of"), "{said}");
-    let command = said.split('`').find(|part| part.starts_with(restore));
+    let mut parts = said.split('`').map(|part| part.trim_start_matches("sudo "));
+    let command = parts.find(|part| part.starts_with(restore));
     run(&mut sampan(server, &command.unwrap()["sampan ".len()..]));
     assert_eq!(note(server, "photos -n home"), "photos");
 }

@@ -1,0 +1,383 @@
+//! The owner's names for claims, such as `./data` or `pg_data`, which a Compose project stores under names with a hash.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use sampan_api::json::Json as _;
+use sampan_client::ObjectKey;
+use sampan_types::app::volume_title;
+use sampan_types::keys;
+use sampan_util::text::shell_word;
+use serde_json::Value;
+
+use super::apps::AppContents;
+
+#[derive(Debug, Clone)]
+struct Entry {
+    claim: ObjectKey,
+    title: String,
+    /// The directory of a bind mount.
+    directory: Option<PathBuf>,
+}
+
+/// The titles of claims, and the directories of Compose projects.
+#[derive(Debug, Clone, Default)]
+pub struct VolumeTitles {
+    entries: Vec<Entry>,
+    /// By their namespaces.
+    projects: BTreeMap<String, PathBuf>,
+}
+
+/// A claim that a text may mean.
+#[derive(Debug, PartialEq, Eq)]
+pub enum TitleMatch {
+    Exact(ObjectKey),
+    /// The text may also be the name of a claim that was deleted, which comes first.
+    Likely(ObjectKey),
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TitleError {
+    #[error("{text} names several volumes; use one of these: {choices}")]
+    Ambiguous { text: String, choices: String },
+    #[error("{path} is in no volume of {app}; begin it with one of these: {titles}")]
+    Outside {
+        path: String,
+        app: String,
+        titles: String,
+    },
+}
+
+impl VolumeTitles {
+    pub fn of(claims: &[Value], namespaces: &[Value]) -> Self {
+        let mut entries = Vec::from_iter(claims.iter().map(|claim| {
+            let mut all = namespaces.iter();
+            let namespace = all.find(|namespace| namespace.name() == claim.namespace());
+            let is_bind = claim["metadata"]["labels"][keys::COMPOSE_VOLUME] == "bind";
+            let source = claim.annotation(keys::COMPOSE_SOURCE);
+            Entry {
+                claim: ObjectKey::new(claim.namespace(), claim.name()),
+                title: volume_title(claim, namespace.unwrap_or(&Value::Null)),
+                directory: source.filter(|_| is_bind).map(PathBuf::from),
+            }
+        }));
+
+        // Two services may have an anonymous volume at one path. What is printed has to name one claim.
+        let all = entries.clone();
+        for entry in &mut entries {
+            let is_namesake = |other: &Entry| {
+                other.claim != entry.claim
+                    && other.claim.namespace == entry.claim.namespace
+                    && (other.title == entry.title || other.claim.name == entry.title)
+            };
+            if entry.title.starts_with('-') || all.iter().any(is_namesake) {
+                entry.title.clone_from(&entry.claim.name);
+            }
+        }
+
+        let projects = namespaces.iter().filter_map(|namespace| {
+            let directory = namespace.annotation(keys::COMPOSE_DIRECTORY)?;
+            Some((namespace.name().to_owned(), directory.into()))
+        });
+        Self {
+            entries,
+            projects: projects.collect(),
+        }
+    }
+
+    /// Adds the claims of `other` that this lacks.
+    pub fn extend(&mut self, other: Self) {
+        for entry in other.entries {
+            if self.entries.iter().all(|own| own.claim != entry.claim) {
+                self.entries.push(entry);
+            }
+        }
+        self.projects.extend(other.projects);
+    }
+
+    /// Records what the owner has called a claim that no longer exists.
+    pub fn add(&mut self, claim: ObjectKey, title: &str) {
+        self.entries.push(Entry {
+            claim,
+            title: title.to_owned(),
+            directory: None,
+        });
+    }
+
+    pub fn title<'a>(&'a self, claim: &'a ObjectKey) -> &'a str {
+        let entry = self.entries.iter().find(|entry| entry.claim == *claim);
+        entry.map_or(&claim.name, |entry| &entry.title)
+    }
+
+    /// The directory of the Compose project in this namespace.
+    pub fn project_directory(&self, namespace: &str) -> Option<&Path> {
+        self.projects.get(namespace).map(PathBuf::as_path)
+    }
+
+    /// The namespace of the innermost project that holds this directory.
+    pub fn project_at(&self, directory: &Path) -> Option<&str> {
+        let around = self.projects.iter();
+        let around = around.filter(|(_, project)| directory.starts_with(project));
+        let innermost = around.max_by_key(|(_, project)| project.as_os_str().len());
+        innermost.map(|(namespace, _)| namespace.as_str())
+    }
+
+    /// The existing claim that `text` names. Without a namespace, a name is one of `default` or of the working directory's project.
+    pub fn find(
+        &self,
+        text: &str,
+        namespace: Option<&str>,
+        working_dir: &Path,
+    ) -> Result<Option<TitleMatch>, TitleError> {
+        let named = ObjectKey::new(namespace.unwrap_or("default"), text);
+        if self.entries.iter().any(|entry| entry.claim == named) {
+            return Ok(Some(TitleMatch::Exact(named)));
+        }
+
+        let is_path = text.contains('/') || text == ".";
+        let path = absolute(working_dir, text);
+        let at_path = Vec::from_iter(self.entries.iter().filter(|entry| {
+            is_path
+                && entry.directory.as_ref() == Some(&path)
+                && namespace.is_none_or(|namespace| namespace == entry.claim.namespace)
+        }));
+        let home = namespace.or(self.project_at(working_dir));
+        let titled = |is_meant: &dyn Fn(&Entry) -> bool| {
+            let all = self.entries.iter();
+            let own = all.filter(|entry| Some(entry.claim.namespace.as_str()) == home);
+            Vec::from_iter(own.filter(|entry| is_meant(entry)))
+        };
+        let by_title =
+            titled(&|entry| Path::new(&entry.title) == Path::new(text) || entry.claim.name == text);
+        let is_certain = is_path || (namespace.is_some() && !by_title.is_empty());
+        let by_stem = titled(&|entry| Path::new(&entry.title) == Path::new(".").join(text));
+
+        // With `-n`, `./data` means the same in every directory, as a printed command must.
+        let ranked = if namespace.is_some() {
+            [by_title, at_path, by_stem]
+        } else {
+            [at_path, by_title, by_stem]
+        };
+        let found = ranked.into_iter().find(|entries| !entries.is_empty());
+        match found.as_deref().unwrap_or_default() {
+            [] => Ok(None),
+            [entry] if is_certain => Ok(Some(TitleMatch::Exact(entry.claim.clone()))),
+            [entry] => Ok(Some(TitleMatch::Likely(entry.claim.clone()))),
+            several => Err(TitleError::Ambiguous {
+                text: text.to_owned(),
+                choices: arguments(several.iter().copied()),
+            }),
+        }
+    }
+
+    /// The arguments that name each Compose volume which looks like `text`; empty if there is none.
+    pub fn namesakes(&self, text: &str) -> String {
+        let stem = |title: &str| Path::new(".").join(title);
+        arguments(self.entries.iter().filter(|entry| {
+            self.projects.contains_key(&entry.claim.namespace) && stem(&entry.title) == stem(text)
+        }))
+    }
+
+    /// The claim of an app that holds a file, and the file's path in it. That is empty for the volume itself.
+    pub fn locate(
+        &self,
+        app: &AppContents,
+        text: &str,
+        working_dir: &Path,
+    ) -> Result<(ObjectKey, PathBuf), TitleError> {
+        let claims = app.claim_keys();
+        let own = self.entries.iter();
+        let own = Vec::from_iter(own.filter(|entry| claims.contains(&entry.claim)));
+        let innermost = |path: &Path, root: &dyn Fn(&Entry) -> Option<PathBuf>| {
+            let inside = own.iter().filter_map(|entry| {
+                let rest = path.strip_prefix(root(entry)?).ok()?;
+                Some((entry.claim.clone(), rest.to_owned()))
+            });
+            inside.min_by_key(|(_, rest)| rest.components().count())
+        };
+
+        let mut found = None;
+        let relative = Path::new(".").join(text);
+        let climbs = text.split('/').any(|name| name == "..");
+        if !climbs {
+            found = innermost(&relative, &|entry| Some(Path::new(".").join(&entry.title))).or_else(
+                || {
+                    innermost(&relative, &|entry| {
+                        Some(Path::new(".").join(&entry.claim.name))
+                    })
+                },
+            );
+        }
+        let found = found.or_else(|| {
+            innermost(&absolute(working_dir, text), &|entry| {
+                entry.directory.clone()
+            })
+        });
+        match (found, &claims[..]) {
+            (Some(found), _) if !text.is_empty() => Ok(found),
+            (None, [only]) if !climbs && !text.is_empty() && !text.starts_with('/') => {
+                Ok((only.clone(), absolute(Path::new(""), text)))
+            }
+            _ => Err(TitleError::Outside {
+                path: shell_word(text),
+                app: app.app.to_string(),
+                titles: Vec::from_iter(claims.iter().map(|claim| self.title(claim))).join(", "),
+            }),
+        }
+    }
+
+    /// Puts the titles in place of the claims' names in a message. Paths and kubectl's commands keep the names.
+    pub fn apply(&self, text: &str) -> String {
+        let is_name = |letter: char| letter.is_alphanumeric() || "-_/".contains(letter);
+        let in_part = |part: &str| {
+            if part.contains("kubectl ") {
+                return part.to_owned();
+            }
+            let pieces = part.split_inclusive(|letter| !is_name(letter));
+            String::from_iter(pieces.map(|piece| {
+                let word = piece.trim_end_matches(|letter| !is_name(letter));
+                match self.replacement(word) {
+                    Some(title) => title + &piece[word.len()..],
+                    None => piece.to_owned(),
+                }
+            }))
+        };
+        Vec::from_iter(text.split('`').map(in_part)).join("`")
+    }
+
+    /// `word` is `NAME` or `NAMESPACE/NAME`.
+    fn replacement(&self, word: &str) -> Option<String> {
+        let (namespace, name) = word.split_once('/').unzip();
+        let mut titles = self.entries.iter().filter_map(|entry| {
+            let is_named = entry.claim.name == name.unwrap_or(word)
+                && namespace.is_none_or(|namespace| namespace == entry.claim.namespace);
+            is_named.then_some(&entry.title)
+        });
+        let title = titles
+            .next()
+            .filter(|title| *title != name.unwrap_or(word))?;
+        match namespace {
+            Some(namespace) => Some(format!("{title} ({namespace})")),
+            None => titles
+                .all(|other| other == title)
+                .then(|| shell_word(title)),
+        }
+    }
+}
+
+fn arguments<'a>(entries: impl Iterator<Item = &'a Entry>) -> String {
+    let each = entries.map(|entry| {
+        format!(
+            "`{} -n {}`",
+            shell_word(&entry.title),
+            entry.claim.namespace
+        )
+    });
+    Vec::from_iter(each).join(", ")
+}
+
+/// The path that `text` means in a directory, without `.` and `..`. It need not exist.
+pub fn absolute(directory: &Path, text: &str) -> PathBuf {
+    let mut path = PathBuf::new();
+    for name in &directory.join(text) {
+        if name == ".." {
+            path.pop();
+        } else if name != "." {
+            path.push(name);
+        }
+    }
+    path
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::plan::apps;
+
+    fn objects() -> ([Value; 6], [Value; 2]) {
+        let claim = |namespace: &str, name: &str, kind: &str, source: &str| {
+            let labels = json!({keys::COMPOSE_PROJECT: namespace, keys::COMPOSE_VOLUME: kind});
+            json!({"metadata": {"namespace": namespace, "name": name, "labels": labels, "annotations": {keys::COMPOSE_SOURCE: source}}})
+        };
+        let project = |name: &str| json!({"metadata": {"name": name, "annotations": {keys::COMPOSE_NAME: name, keys::COMPOSE_DIRECTORY: format!("/srv/{name}")}}});
+        let claims = [
+            claim("notes", "data-1a", "bind", "/srv/notes/data"),
+            claim("notes", "my-files-2b", "bind", "/srv/notes/my files"),
+            claim("notes", "pg-data-3c", "named", "notes_pg_data"),
+            claim("notes", "a-4d", "anonymous", "/cache"),
+            claim("notes", "b-5e", "anonymous", "/cache"),
+            claim("wiki", "data-6f", "bind", "/srv/wiki/data"),
+        ];
+        (claims, ["notes", "wiki"].map(project))
+    }
+
+    fn titles() -> VolumeTitles {
+        let (claims, namespaces) = objects();
+        VolumeTitles::of(&claims, &namespaces)
+    }
+
+    #[test]
+    fn a_claim_goes_by_its_title_its_directory_and_its_name() {
+        let exact = |namespace, name| Some(TitleMatch::Exact(ObjectKey::new(namespace, name)));
+        let likely = |namespace, name| Some(TitleMatch::Likely(ObjectKey::new(namespace, name)));
+        #[rustfmt::skip]
+        let cases = [
+            ("./data", Some("notes"), "/srv/wiki", exact("notes", "data-1a")),
+            ("./data/", None, "/srv/wiki", exact("wiki", "data-6f")),
+            ("../notes/data", None, "/srv/wiki", exact("notes", "data-1a")),
+            ("/srv/wiki/data", None, "/", exact("wiki", "data-6f")),
+            ("pg_data", Some("notes"), "/", exact("notes", "pg-data-3c")),
+            ("data-1a", Some("notes"), "/", exact("notes", "data-1a")),
+            ("data", Some("notes"), "/", likely("notes", "data-1a")),
+            ("pg_data", None, "/srv/notes/data", likely("notes", "pg-data-3c")),
+            ("./data", None, "/", None),
+            ("/srv/wiki/data", Some("notes"), "/", None),
+            ("/cache", Some("notes"), "/", None),
+        ];
+        for (text, namespace, directory, expected) in cases {
+            let found = titles().find(text, namespace, Path::new(directory));
+            assert_eq!(found.unwrap(), expected, "{text} in {directory}");
+        }
+        assert_eq!(
+            titles().namesakes("data"),
+            "`./data -n notes`, `./data -n wiki`"
+        );
+    }
+
+    #[test]
+    fn a_file_is_found_in_its_volume() {
+        let (claims, namespaces) = objects();
+        let all = apps::of(&[], &claims, &namespaces);
+        for (app, text, directory, expected) in [
+            (0, "data/a/b", "/", "data-1a:a/b"),
+            (0, "./data/a", "/srv/wiki", "data-1a:a"),
+            (0, "/srv/notes/my files/a", "/", "my-files-2b:a"),
+            (0, "a", "/srv/notes/data/sub", "data-1a:sub/a"),
+            (0, "pg_data/base", "/", "pg-data-3c:base"),
+            (0, "./data", "/", "data-1a:"),
+            (0, "a", "/", ""),
+            (0, "data/../../wiki/data/a", "/srv/notes", ""),
+            (1, "a", "/", "data-6f:a"),
+            (1, "/etc/passwd", "/", ""),
+            (1, "", "/srv/wiki/data", ""),
+        ] {
+            let found = titles().locate(&all[app], text, Path::new(directory));
+            let found = found.map(|(claim, path)| format!("{}:{}", claim.name, path.display()));
+            assert_eq!(found.unwrap_or_default(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn messages_get_titles_but_paths_and_kubectl_keep_the_names() {
+        assert_eq!(
+            titles().apply("notes/data-1a: `sampan volume restore my-files-2b pg-data-3c a-4d`"),
+            "./data (notes): `sampan volume restore './my files' pg_data a-4d`"
+        );
+        let unchanged =
+            "/x/pvc-1_notes_data-1a, notes--data-1a, pvc/data-1a, `kubectl delete pvc data-1a`";
+        assert_eq!(titles().apply(unchanged), unchanged);
+    }
+}

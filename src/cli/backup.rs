@@ -229,8 +229,12 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
     };
     let bytes = capture.write(&path, passphrase.as_deref())?;
     let (objects, size) = (capture.manifest.objects, size(bytes));
+    let volumes = match address {
+        Some(_) => "Volume data is not included in the file; the repository has its snapshots.",
+        None => NO_VOLUMES,
+    };
     print::say(format_args!(
-        "wrote {}: {objects} objects, {size}\n{NO_VOLUMES}",
+        "wrote {}: {objects} objects, {size}\n{volumes}",
         path.display()
     ));
     if passphrase.is_none() {

@@ -203,7 +203,7 @@ impl Operator {
         anyhow::ensure!(errors.is_empty(), [errors, lines].concat().join("\n"));
         lines.extend(restored.iter().filter_map(|volume| {
             Some(format!(
-                "The replaced data is kept in {}",
+                "The replaced data is kept in {}, which only root can read; `sampan replaced --remove` on that node deletes it.",
                 volume.replaced.as_ref()?
             ))
         }));

@@ -25,6 +25,7 @@ mod undo;
 mod users;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -109,6 +110,7 @@ pub struct Operator {
     awaited: Mutex<Option<(String, String)>>,
     hold: Mutex<Option<hold::Hold>>,
     heartbeat: heartbeat::Heartbeat,
+    has_undone: AtomicBool,
 }
 
 impl Operator {
@@ -134,6 +136,7 @@ impl Operator {
             awaited: Mutex::default(),
             hold: Mutex::default(),
             heartbeat: heartbeat::Heartbeat::default(),
+            has_undone: AtomicBool::default(),
         }
     }
 
@@ -147,6 +150,11 @@ impl Operator {
     /// The API client, with the retries of [`Self::new`].
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// Whether this command has changed images or data by an undo.
+    pub fn has_undone(&self) -> bool {
+        self.has_undone.load(Ordering::Relaxed)
     }
 
     /// After a failure or an interruption: cancels the task, and lets the Pods start unless data was already replaced.

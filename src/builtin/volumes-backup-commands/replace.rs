@@ -53,8 +53,13 @@ impl Operator {
                 );
             }
         }
-        if self.app.get().is_some() && selection.at.is_some() {
-            others += "\nThe images stay as they are; `sampan app undo` also takes back an update.";
+        if let Some(contents) = self.app.get().filter(|_| selection.at.is_some()) {
+            let undo = format!("sampan app undo {}", contents.app.arguments());
+            others += &format!(
+                "\nThe images stay as they are. If a newer version wrote that data, the older one that runs now may damage it: \
+                 answer no, and first return to the newer version, after an undo with `{undo} --redo`.\n\
+                 To take back an update together with its data, run `{undo}` instead."
+            );
         }
         self.confirm(self.question(plan, &others)).await?;
 

@@ -20,6 +20,7 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Source;
 use sampan_volumes_backup_core::update::record::Update;
 use sampan_volumes_backup_core::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
+use std::sync::atomic::Ordering;
 
 use crate::hold::Hold;
 use crate::{Operator, RestoredVolume};
@@ -128,6 +129,7 @@ impl Operator {
         request: &UndoRequest,
         confirmed: ConfirmedUndo,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
+        self.has_undone.store(true, Ordering::Relaxed);
         let ConfirmedUndo { plan, mut hold, .. } = confirmed;
         if hold.is_undone() {
             let volumes = self.release(&mut hold).await?;

@@ -51,6 +51,14 @@ pub(super) fn choices(
     lines.into_iter().rev().map(|(_, line)| line).collect()
 }
 
+/// An image that is pinned by its ID has all 64 digits as its name.
+fn short_name(image: &ContainerImage) -> String {
+    match image.name.strip_prefix("sha256:") {
+        Some(digits) => format!("the image {digits:.8}"),
+        None => image.to_string(),
+    }
+}
+
 pub(super) fn render(request: &UndoRequest, plan: &UndoPlan, facts: &UndoFacts) -> String {
     let UndoFacts {
         records: claims,
@@ -63,8 +71,8 @@ pub(super) fn render(request: &UndoRequest, plan: &UndoPlan, facts: &UndoFacts) 
     for (key, revert) in &plan.images {
         lines.push(format!(
             "  {key}: {}, in place of {}",
-            ContainerImage::named(&revert.reference()),
-            revert.from
+            short_name(&revert.to),
+            short_name(&revert.from)
         ));
     }
 
@@ -179,4 +187,17 @@ fn limits(request: &UndoRequest, plan: &UndoPlan, app: Option<&AppContents>) -> 
     }
     lines.push("A database outside the app does not go back, nor does a migration that a hook ran before the update.".to_owned());
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_digest_has_more_than_eight_digits() {
+        let digest = format!("sha256:{}", "ab".repeat(32));
+        let name = |text: &str| short_name(&ContainerImage::named(text));
+        assert_eq!(name(&digest), "the image abababab");
+        assert_eq!(name(&format!("web:1@{digest}")), "web:1 (abababab)");
+    }
 }

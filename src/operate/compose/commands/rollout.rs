@@ -190,7 +190,8 @@ impl Session {
 
         let health = observation.health(entry.workload);
         if entry.health.as_ref().map(Health::text) != Some(health.text()) {
-            let remark = if entry.is_changed { "" } else { " (unchanged)" };
+            let is_changed = entry.is_changed || self.operator.has_undone();
+            let remark = if is_changed { "" } else { " (unchanged)" };
             self.note(&format!(
                 "{}: {}{remark}",
                 observation.subject(entry.workload),

@@ -72,16 +72,18 @@ impl UpdateGate {
 
     /// The container starts all the same, since an app must not stay down for the sake of its undo.
     fn report_unchecked(&self, image_use: &ImageUse, reason: &str) {
-        let message = format!(
-            "cannot record the image of container {}, so an update cannot be undone: {reason}",
+        let cause = format!(
+            "cannot record the image of container {}: {reason}",
             image_use.container
         );
+        // A claim's report gets these first words when it is sent.
+        let message = format!("an update cannot be undone: {cause}");
         tracing::warn!("{message}");
         for (claim, _) in &image_use.claims {
             let claim = ObjectKey::new(pod::namespace(&image_use.pod), claim);
             let (guard, report) = (
                 self.guard.clone(),
-                UnprotectedUpdate::new(&claim, message.clone()),
+                UnprotectedUpdate::new(&claim, cause.clone()),
             );
             // The disk that hangs may be the one for this report.
             sampan_util::task::spawn("update-warning", async move {

@@ -139,23 +139,25 @@ impl UpdateGuard {
         control: Control,
     ) -> anyhow::Result<Vec<String>> {
         let mut sources = Vec::new();
+        let mut failures = Vec::new();
         for (volume, upload) in volumes {
-            let update = update.clone();
-            let (update, record) = self
-                .edit(&volume.claim, &volume.path, move |record| {
-                    (record.complete(&update), record.pack())
-                })
-                .await?;
-            sources.push(CopySource {
-                volume,
-                update,
-                record,
-                upload,
+            let own = update.clone();
+            let read = self.edit(&volume.claim, &volume.path, move |record| {
+                (record.complete(&own), record.pack())
             });
+            match read.await {
+                Ok((update, record)) => sources.push(CopySource {
+                    volume,
+                    update,
+                    record,
+                    upload,
+                }),
+                Err(error) => failures.push(self.report_record(&volume, update.kind, error).await?),
+            }
         }
         TAKEN.lock().insert(update.id.clone(), Instant::now());
         let Some(first) = sources.first().cloned() else {
-            return Ok(Vec::new());
+            return Ok(failures);
         };
 
         let copied = match &update.failure {
@@ -169,7 +171,6 @@ impl UpdateGuard {
         };
         COPIES_CHANGED.notify_one();
 
-        let mut failures = Vec::new();
         for (
             index,
             CopySource {
@@ -195,15 +196,37 @@ impl UpdateGuard {
                     .await;
             }
             failures.extend(failure);
-            self.edit(&volume.claim, &volume.path, move |record| {
+            let kind = update.kind;
+            let pushed = self.edit(&volume.claim, &volume.path, move |record| {
                 record.push(update)
-            })
-            .await?;
+            });
+            if let Err(error) = pushed.await {
+                failures.push(self.report_record(&volume, kind, error).await?);
+            }
         }
         if first.update.kind == UpdateKind::Update {
             self.announce(&update.after, &first, &failures);
         }
         Ok(failures)
+    }
+
+    /// Reports a record that fails, and returns the reason. An update goes on with the other volumes, but an undo has to stop.
+    async fn report_record(
+        &self,
+        volume: &Volume,
+        kind: UpdateKind,
+        error: anyhow::Error,
+    ) -> anyhow::Result<String> {
+        if kind != UpdateKind::Update {
+            return Err(error);
+        }
+        let reason = format!(
+            "cannot record the update of claim {}: {error:#}",
+            volume.claim.name
+        );
+        self.report(UnprotectedUpdate::new(&volume.claim, reason.clone()))
+            .await;
+        Ok(reason)
     }
 
     async fn check_can_undo(&self, volume: &Volume) -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::json;
 
@@ -155,4 +156,53 @@ fn no_image_starts_unasked_on_the_data_of_another() {
     let snapshots =
         run(restic(&repository).args(["snapshots", "--json", "--no-lock", "--host=default/notes"]));
     assert!(snapshots.contains("\"record="), "{snapshots}");
+
+    a_failing_record_costs_only_its_own_claim_the_copy(&cluster);
+}
+
+fn a_failing_record_costs_only_its_own_claim_the_copy(cluster: &Cluster) {
+    let server = &cluster.server;
+    let deploy = |version: u8| {
+        let claims = ["broken", "healthy"];
+        let volumes =
+            claims.map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        let mounts = claims.map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+        let script = "cat /version >>/healthy/versions; exec sleep 9999";
+        let container = json!({"name": "c", "image": format!("sampan.test/notes:{version}"), "command": ["sh", "-c", script], "volumeMounts": mounts});
+        let pod = json!({"nodeSelector": {"kubernetes.io/hostname": "b"}, "terminationGracePeriodSeconds": 0, "volumes": volumes, "containers": [container]});
+        let labels = json!({"app": "pair"});
+        let spec = json!({"strategy": {"type": "Recreate"}, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+        server.apply(&json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "pair"}, "spec": spec}).to_string());
+    };
+    server.apply(&claim("broken").to_string());
+    server.apply(&claim("healthy").to_string());
+    deploy(1);
+    let versions = path_of(server, "healthy").join("versions");
+    wait_for_content(&versions, "1");
+    succeed(server, "volume backup broken");
+
+    // As `record_file` names them: the spare, and the one beside the volume's position.
+    let broken = path_of(server, "broken");
+    let identity = format!("default/broken/{}", broken.file_name().unwrap().display());
+    let digest = run(Command::new("sh").args(["-c", "printf %s \"$0\" | sha256sum", &identity]));
+    let pattern = format!("*{digest:.32}.record");
+    let records = run(Command::new("find")
+        .arg(&cluster.agent.data_dir)
+        .args(["-xdev", "-name", &pattern]));
+    assert_eq!(records.lines().count(), 2, "{records}");
+    for file in records.lines() {
+        fs::remove_file(file).unwrap();
+        fs::create_dir(file).unwrap();
+    }
+
+    deploy(2);
+    wait_for_content(&versions, "12");
+    wait_for_text(
+        "the owner is told once",
+        "an update cannot be undone: cannot record the image of container c: ",
+        || server.kubectl("get events --field-selector involvedObject.name=broken"),
+    );
+    wait_for_text("the healthy volume has its copy", "pre-update", || {
+        sampan(server, "volume snapshots healthy")
+    });
 }

@@ -1,5 +1,7 @@
 //! `sampan app`: the commands for volumes and updates, for all of an app at once.
 
+mod remove;
+
 use std::sync::Arc;
 
 use clap::{Arg, ArgMatches, Command};
@@ -30,6 +32,7 @@ actions! {
         Snapshots = "snapshots",
         Restore = "restore",
         Undo = "undo",
+        Remove = "remove",
     }
 }
 
@@ -74,6 +77,11 @@ pub(crate) fn cli() -> Command {
                 "Bring back an app's images and data from before its last update",
             )
             .args(undo::arguments()),
+            without_json(
+                Action::Remove,
+                "Back up an app and remove it; its volumes go to the trash",
+            )
+            .args(remove::arguments()),
         ])
 }
 
@@ -129,6 +137,21 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             settings.clone(),
             terminal.clone(),
         );
+        if action == Action::Remove {
+            let removal = remove::Removal {
+                operator: &operator,
+                settings: &settings,
+                matches,
+            };
+            let work = async {
+                let lines = removal.run(text(NAME), text(NAMESPACE)).await?;
+                terminal.clear();
+                lines.iter().for_each(print::say);
+                Ok(())
+            };
+            return volume::run_or_abandon(&operator, &terminal, Box::pin(work)).await;
+        }
+
         let apps = operator.apps(text(NAMESPACE)).await?;
         wording::load_titles(&operator).await;
         let mut invocation = Invocation {
@@ -176,6 +199,7 @@ impl Invocation<'_> {
     async fn run(&self, action: Action, app: &AppContents) -> anyhow::Result<()> {
         match action {
             Action::List => self.list(std::slice::from_ref(app)).await?,
+            Action::Remove => anyhow::bail!("a removal finds its app by itself"),
             Action::Snapshots => self.show_snapshots(
                 app,
                 self.operator.listed_by(Restic::list_with_updates).await?,

@@ -13,6 +13,7 @@ mod namespace;
 mod pod_security;
 mod protect;
 mod relocate;
+mod remove;
 mod replace;
 mod replicated;
 mod restore;
@@ -483,7 +484,7 @@ impl Operator {
     }
 
     /// Asks also for a caller whose flag is the consent to other questions.
-    async fn ask(&self, question: String) -> anyhow::Result<()> {
+    pub async fn ask(&self, question: String) -> anyhow::Result<()> {
         let console = Arc::clone(&self.console);
         blocking(move || console.confirm(&question)).await
     }

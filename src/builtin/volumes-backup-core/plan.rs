@@ -12,6 +12,7 @@ pub mod order;
 pub mod presence;
 pub mod protection;
 pub mod relocate;
+pub mod removal;
 pub mod restore;
 pub mod retention;
 pub mod runs;

@@ -9,7 +9,8 @@ use sampan_client::client::target_of;
 use sampan_volumes::local_storage::claim::BINDING_PREFIXES;
 use serde_json::Value;
 
-const RELEASE_NAMESPACE: &[&str] = &["metadata", "annotations", "meta.helm.sh/release-namespace"];
+pub(super) const RELEASE_NAMESPACE: &[&str] =
+    &["metadata", "annotations", "meta.helm.sh/release-namespace"];
 /// Owners and field managers are set once all objects exist.
 const GENERATED: [&str; 6] = [
     "uid",
@@ -32,6 +33,7 @@ pub enum Phase {
     Admission,
 }
 
+#[derive(Clone)]
 pub struct SavedObject {
     pub target: Target,
     pub phase: Phase,
@@ -90,7 +92,7 @@ impl SavedNamespace {
 }
 
 impl SavedObject {
-    fn new(key: &str, saved: Value) -> Option<Self> {
+    pub(super) fn new(key: &str, saved: Value) -> Option<Self> {
         let mut parts = key.strip_prefix("/registry/")?.split('/');
         let (stored_group, plural) = (parts.next()?, parts.next()?);
         let resource = format!("{stored_group}/{plural}");

@@ -128,24 +128,60 @@ pub fn has_ended(object: &Value) -> bool {
         || ["Succeeded", "Failed"].contains(&object.text("status.phase"))
 }
 
-/// What to do first about the tool that would apply the update again.
-pub fn advice(object: &Value) -> Option<String> {
-    let label = |key: &str| object["metadata"]["labels"][key].as_str();
-    let word = |text: &str| shell_word(&bounded(text.trim_start_matches('-'), MAX_NAME_BYTES));
-    for (group, kind) in [("helm", "helmrelease"), ("kustomize", "kustomization")] {
-        let flux = |field| label(&format!("{group}.toolkit.fluxcd.io/{field}"));
-        if let Some((name, namespace)) = flux("name").map(word).zip(flux("namespace").map(word)) {
-            return Some(format!(
-                "Flux would repeat the update: first run `flux suspend {kind} {name} -n {namespace}`, and revert the change in Git before you resume"
-            ));
+/// Another tool's name as a word of a command.
+fn word(text: &str) -> String {
+    shell_word(&bounded(text.trim_start_matches('-'), MAX_NAME_BYTES))
+}
+
+/// A GitOps tool that applies an object.
+pub(crate) struct GitOpsTool {
+    pub(crate) name: &'static str,
+    /// The command that stops it.
+    pub(crate) suspend: String,
+    /// Its own verb for going on.
+    resume: &'static str,
+}
+
+impl GitOpsTool {
+    pub(crate) fn of(object: &Value) -> Option<Self> {
+        let label = |key: &str| object["metadata"]["labels"][key].as_str();
+        for (group, kind) in [("helm", "helmrelease"), ("kustomize", "kustomization")] {
+            let flux = |field| label(&format!("{group}.toolkit.fluxcd.io/{field}")).map(word);
+            if let Some((name, namespace)) = flux("name").zip(flux("namespace")) {
+                return Some(Self {
+                    name: "Flux",
+                    suspend: format!("flux suspend {kind} {name} -n {namespace}"),
+                    resume: "resume",
+                });
+            }
         }
+
+        let tracked = object.annotation("argocd.argoproj.io/tracking-id");
+        let tracked = tracked.and_then(|id| id.split(':').next());
+        tracked
+            .or(label("argocd.argoproj.io/instance"))
+            .map(Self::argo_cd)
     }
 
-    let tracked = object.annotation("argocd.argoproj.io/tracking-id");
-    let tracked = tracked.and_then(|id| id.split(':').next());
-    if let Some(app) = tracked.or(label("argocd.argoproj.io/instance")).map(word) {
+    pub(crate) fn argo_cd(application: &str) -> Self {
+        Self {
+            name: "Argo CD",
+            suspend: format!("argocd app set {} --sync-policy none", word(application)),
+            resume: "sync",
+        }
+    }
+}
+
+/// What to do first about the tool that would apply the update again.
+pub fn advice(object: &Value) -> Option<String> {
+    if let Some(GitOpsTool {
+        name,
+        suspend,
+        resume,
+    }) = GitOpsTool::of(object)
+    {
         return Some(format!(
-            "Argo CD would repeat the update: first run `argocd app set {app} --sync-policy none`, and revert the change in Git before you sync"
+            "{name} would repeat the update: first run `{suspend}`, and revert the change in Git before you {resume}"
         ));
     }
     let release = word(object.annotation("meta.helm.sh/release-name")?);

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
+use sampan_types::keys;
+use sampan_util::text::shell_word;
 use sampan_util::{disk, fstab, mountinfo};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::snapshot::Snapshot;
@@ -144,6 +146,27 @@ pub(crate) fn check_is_mounted(volume: &Volume) -> anyhow::Result<()> {
     check_has_same_disk(volume)
 }
 
+/// Only the owner knows whether the directory was deleted on purpose.
+fn advice_for_vanished(volume: &Volume) -> String {
+    let (name, namespace) = (&volume.claim.name, &volume.claim.namespace);
+    let mut labels = volume.object.metadata.labels.iter();
+    let (restored, removal) = if labels.any(|labels| labels.contains_key(keys::COMPOSE_PROJECT)) {
+        let directory = shell_word(&volume.path.to_string_lossy());
+        (
+            directory,
+            format!("sampan app remove {namespace} -n {namespace}"),
+        )
+    } else {
+        (
+            name.clone(),
+            format!("kubectl delete pvc {name} -n {namespace}"),
+        )
+    };
+    format!(
+        "it has vanished; `sampan volume restore {restored} -n {namespace}` brings it back, and `{removal}` ends its backups"
+    )
+}
+
 /// Before a backup. Snapshots of the empty mount point of a missing disk would displace those of its files.
 pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
     anyhow::ensure!(
@@ -153,6 +176,10 @@ pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
         volume.claim.namespace
     );
     fstab::check_volume(&volume.path)?;
+    if !disk::exists(&volume.path)? {
+        check_has_same_disk(volume)?;
+        anyhow::bail!(advice_for_vanished(volume));
+    }
     let status = volume.status();
     let had_files = status.bytes > Some(volume.path.metadata()?.blocks() * 512);
     let is_doubtful = match status.mount_point {
@@ -178,7 +205,6 @@ mod tests {
 
     use super::*;
     use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
-    use sampan_types::keys;
 
     fn volume_at(path: &Path, status: serde_json::Value) -> Volume {
         let mut volume = crate::tests::volume("inbox");

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::assert_has;
 use super::host::{Host, write_image};
-use crate::support::{attempt, eventually, tools};
+use crate::support::{attempt, eventually, run, tools};
 
 #[test]
 fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
@@ -62,6 +62,8 @@ fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
 
     a_project_is_restored_without_a_trace_or_its_shared_directory(host);
     one_file_comes_back_by_the_owners_names(host);
+    a_removed_release_comes_back_as_printed(host);
+    a_project_whose_directory_has_vanished_is_restored_or_removed(host);
 }
 
 fn a_project_is_restored_without_a_trace_or_its_shared_directory(host: &Host) {
@@ -111,6 +113,79 @@ fn one_file_comes_back_by_the_owners_names(host: &Host) {
         &host.refusal("", "sampan volume backup ./data"),
         &["`./data -n archive`, `./data -n player`"],
     );
+}
+
+/// The command in a text that begins with these words.
+fn printed<'a>(text: &'a str, start: &str) -> &'a str {
+    let command = &text[text.rfind(start).unwrap_or_else(|| panic!("{text}"))..];
+    command.split(['`', '\n']).next().unwrap()
+}
+
+fn a_removed_release_comes_back_as_printed(host: &Host) {
+    let kubectl = |line: &str| run(&mut host.server.kubectl_args(&Vec::from_iter(line.split(' '))));
+    let volume = kubectl("get pvc data-db-0 -o jsonpath={.spec.volumeName}");
+    kubectl(&format!("annotate pv {volume} sampan.io/trash=false"));
+    assert_has(
+        &host.refusal("", "sampan app remove wiki </dev/null"),
+        &[
+            "StatefulSet db, web",
+            "volume data-web-0, which goes to the trash",
+            "data-db-0, because its volume has no trash",
+            "nothing was changed",
+        ],
+    );
+
+    // The finalizer holds the command between the workloads and the claims, where it is killed.
+    kubectl(
+        r#"patch statefulset web --type=merge -p {"metadata":{"finalizers":["test.io/hold"]}}"#,
+    );
+    let line = format!(
+        "exec {} app remove wiki --yes",
+        env!("CARGO_BIN_EXE_sampan")
+    );
+    let mut removal = host.shell(&host.node, "", &line).spawn().unwrap();
+    eventually("the Pods are gone", || {
+        let pods = kubectl("get pods -o name");
+        pods.trim().is_empty().then_some(()).ok_or(pods)
+    });
+    removal.kill().unwrap();
+    removal.wait().unwrap();
+    kubectl(r#"patch statefulset web --type=merge -p {"metadata":{"finalizers":null}}"#);
+
+    let said = host.run("", "sampan app remove wiki --yes");
+    assert_has(
+        &said,
+        &["goes on removing", "The trash keeps data-web-0 until"],
+    );
+    assert_eq!(
+        kubectl("get statefulsets,secrets,pvc -o name").trim(),
+        "persistentvolumeclaim/data-db-0"
+    );
+    host.run(
+        "",
+        &format!("echo y | {}", printed(&said, "sampan restore ")),
+    );
+    assert_eq!(append(host, "5"), ["old 12345", "old 123x45"]);
+}
+
+fn a_project_whose_directory_has_vanished_is_restored_or_removed(host: &Host) {
+    host.run("player", "sampan compose down; rm -r ../player");
+    let said = host.refusal("", "sampan app backup player");
+    host.run(
+        "",
+        &format!("{} --yes", printed(&said, "sampan volume restore ")),
+    );
+    assert_eq!(host.run("", "cat player/data/records; rm -r player"), "1");
+
+    host.run(
+        "",
+        &format!("{} --yes", printed(&said, "sampan app remove ")),
+    );
+    let left = host.run(
+        "",
+        "sampan volume list; sampan compose list; cat share/records",
+    );
+    assert!(!left.contains("player") && left.ends_with("12"), "{left}");
 }
 
 fn write_chart(host: &Host) {

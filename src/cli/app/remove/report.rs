@@ -1,0 +1,157 @@
+//! What the owner reads before and after a removal.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use jiff::{SignedDuration, Timestamp};
+use sampan_api::json::Json as _;
+use sampan_config::VOLUME_WORK_DIRECTORY;
+use sampan_util::text::{one_line, shell_word};
+use sampan_volumes::local_storage::trash;
+use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan, Stage};
+
+fn trashed(plan: &RemovalPlan) -> Vec<&str> {
+    let claims = plan.claims.iter();
+    let trashed = claims.filter(|(_, disposal)| **disposal == Disposal::Trash);
+    trashed.map(|(claim, _)| claim.as_str()).collect()
+}
+
+fn directories(plan: &RemovalPlan) -> impl Iterator<Item = &String> {
+    plan.claims.values().filter_map(|disposal| match disposal {
+        Disposal::Directory(path) => Some(path),
+        _ => None,
+    })
+}
+
+fn kept(plan: &RemovalPlan) -> impl Iterator<Item = String> {
+    let kept = plan.kept.iter();
+    kept.map(|(object, reason)| format!("  {object}, because {reason}"))
+}
+
+/// Others have chosen the names in these lines.
+fn joined(lines: &[String]) -> String {
+    let indented = |line: &String| match line.strip_prefix("  ") {
+        Some(rest) => format!("  {}", one_line(rest)),
+        None => one_line(line),
+    };
+    Vec::from_iter(lines.iter().map(indented)).join("\n")
+}
+
+pub(super) fn question(plan: &RemovalPlan, backs_up: bool, has_begun: bool) -> String {
+    let mut by_kind = BTreeMap::<_, Vec<_>>::new();
+    for (stage, object) in &plan.deleted {
+        let kind = object.saved.text("kind");
+        if *stage != Stage::Claims && kind != "PersistentVolume" {
+            by_kind
+                .entry((stage, kind))
+                .or_default()
+                .push(object.name());
+        }
+    }
+
+    let verb = if has_begun {
+        "goes on removing"
+    } else {
+        "removes"
+    };
+    let mut lines = vec![format!(
+        "This {verb} {}, in namespace {}:",
+        plan.app.title, plan.app.app.namespace
+    )];
+    lines.extend(
+        by_kind
+            .iter()
+            .map(|((_, kind), names)| format!("  {kind} {}", names.join(", "))),
+    );
+    lines.extend(plan.claims.iter().map(|(claim, disposal)| match disposal {
+        Disposal::Trash => format!("  volume {claim}, which goes to the trash"),
+        Disposal::Directory(_) => format!("  the backup schedule of {claim}"),
+        Disposal::Unbound | Disposal::Kept(_) => format!("  claim {claim}, which has no data"),
+    }));
+
+    lines.push("These stay:".to_owned());
+    lines.extend(kept(plan));
+    lines.extend(directories(plan).map(|path| format!("  the directory {path}")));
+    lines.push("  all snapshots, and all other files of the host".to_owned());
+    lines.extend(plan.installers.iter().cloned());
+    if backs_up {
+        lines.push(
+            "The app and the cluster are backed up first, except volumes that have opted out."
+                .to_owned(),
+        );
+    } else if !trashed(plan).is_empty() {
+        lines.push(
+            "The volumes get NO backup, so their data is lost once it leaves the trash.".to_owned(),
+        );
+    }
+    lines.push("Continue?".to_owned());
+    joined(&lines)
+}
+
+/// `file` is the backup of an earlier removal.
+pub(super) fn nothing_left(plan: &RemovalPlan, file: Option<&Path>) -> String {
+    let title = &plan.app.title;
+    let mut lines = vec![match file {
+        Some(file) => format!(
+            "{title} is removed already; `{}` brings it back",
+            restore_command(plan, file)
+        ),
+        None => format!("nothing of {title} can be removed"),
+    }];
+    if !plan.kept.is_empty() {
+        lines.push("These stay:".to_owned());
+        lines.extend(kept(plan));
+    }
+    joined(&lines)
+}
+
+pub(super) fn restore_command(plan: &RemovalPlan, file: &Path) -> String {
+    let file = shell_word(&file.to_string_lossy());
+    format!(
+        "sampan restore {file} --namespace {}",
+        plan.app.app.namespace
+    )
+}
+
+/// How a removed app comes back.
+pub(super) struct WayBack<'a> {
+    pub(super) plan: &'a RemovalPlan,
+    pub(super) file: &'a Path,
+    /// How long the repository keeps the snapshots that the removal has taken, if it has.
+    pub(super) snapshot_days: Option<u32>,
+}
+
+impl WayBack<'_> {
+    pub(super) fn lines(&self, now: Timestamp) -> Vec<String> {
+        let plan = self.plan;
+        let after = |duration: SignedDuration| {
+            let time = now.checked_add(duration).unwrap_or(Timestamp::MAX);
+            time.strftime("%Y-%m-%d").to_string()
+        };
+        let mut lines = vec![
+            format!("Removed {}. To bring it back, run:", plan.app.title),
+            format!("  {}", restore_command(plan, self.file)),
+            "That file stays until you delete it, and holds the cluster's keys.".to_owned(),
+        ];
+        if !trashed(plan).is_empty() {
+            lines.push(format!(
+                "The trash keeps {} until {}, unless the disk fills.",
+                trashed(plan).join(", "),
+                after(trash::TTL)
+            ));
+        }
+        if let Some(days) = self.snapshot_days.filter(|_| !plan.claims.is_empty()) {
+            lines.push(format!(
+                "The repository keeps the snapshots until {}.",
+                after(SignedDuration::from_hours(i64::from(days) * 24))
+            ));
+        }
+        if directories(plan).next().is_some() {
+            lines.push(format!(
+                "Its directories stay, and are no longer backed up. Deleting them, and the {VOLUME_WORK_DIRECTORY} beside them, needs sudo."
+            ));
+        }
+        lines.extend(plan.installers.iter().map(|line| one_line(line)));
+        lines
+    }
+}

@@ -103,7 +103,7 @@ impl Sharing {
                 let writers = others.users.iter().filter(|user| user.writes_inside());
                 let apps = BTreeSet::from_iter(writers.map(|user| user.mount.app.to_string()));
                 lines.push(format!(
-                    "{} (claim {claim}) stays as it is, because {} can write to it too.",
+                    "{} stays as it is, because {} can write to it too.",
                     others.directory.display(),
                     Vec::from_iter(apps).join(" and ")
                 ));

@@ -51,7 +51,7 @@ fn no_undo_or_restore_strands_or_rolls_back_another_app() {
         &[
             "project archive",
             "Pod/linked",
-            "undo --include share-",
+            &format!("undo --include {}/share", host.scratch.path().display()),
             "rest of the update",
         ],
     );

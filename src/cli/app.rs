@@ -1,25 +1,23 @@
 //! `sampan app`: the commands for volumes and updates, for all of an app at once.
 
+mod list;
 mod remove;
 
 use std::sync::Arc;
 
 use clap::{Arg, ArgMatches, Command};
-use jiff::Timestamp;
 use sampan_client::Client;
-use sampan_compose::commands::{ClusterAccess, Session};
+use sampan_compose::commands::{ClusterAccess, Session, StartOptions};
 use sampan_types::app::AppKind;
 use sampan_volumes_backup_commands::{AppContents, Operator, RestoreRequest};
-use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_node::relative_path;
 use sampan_volumes_backup_repository::restic::Restic;
 use serde_json::{Value, json};
 
 use crate::action::actions;
-use crate::backup::relative;
 use crate::volume::console::Terminal;
-use crate::{connection, print, undo, volume, wording};
+use crate::{compose, connection, print, undo, volume, wording};
 
 const NAME: &str = "NAME";
 const NAMESPACE: &str = "namespace";
@@ -28,6 +26,8 @@ const OUTPUT: &str = "output";
 actions! {
     enum Action {
         List = "list",
+        Logs = "logs",
+        Restart = "restart",
         Backup = "backup",
         Snapshots = "snapshots",
         Restore = "restore",
@@ -57,13 +57,32 @@ pub(crate) fn cli() -> Command {
         })
     };
     Command::new("app")
-        .about("List, back up, restore and undo whole apps")
+        .about("List, restart, back up, restore, undo and remove whole apps")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands([
             subcommand(
                 Action::List,
-                "Show each app's workloads, volumes and last backup",
+                "Show each app's state, address, memory, disk, last backup and volumes",
+            )
+            .mut_arg(OUTPUT, |argument| {
+                argument.value_parser(["text", "wide", "json"])
+            }),
+            // Here -n is the namespace, and -t is not k3s's --token.
+            without_json(
+                Action::Logs,
+                "Print the logs of an app, or of some of its services, workloads or containers",
+            )
+            .mut_arg("token", |argument| argument.short(None))
+            .args(compose::log_arguments().map(
+                |argument| match argument.get_short() {
+                    Some('n') => argument.short(None),
+                    _ => argument,
+                },
+            )),
+            without_json(
+                Action::Restart,
+                "Restart an app, and wait until it is ready",
             ),
             of_app(Action::Backup, "Back up an app's volumes now"),
             of_app(Action::Snapshots, "List the snapshots of an app's volumes"),
@@ -161,20 +180,35 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             project: None,
         };
         if action == Action::List {
-            return invocation.list(&apps).await;
+            let rows = list::rows(&operator, transport, text(NAMESPACE), &apps).await?;
+            let lines = match text(OUTPUT) {
+                "wide" => list::wide_table(&rows),
+                _ => list::table(&rows),
+            };
+            invocation.show(&rows.iter().map(list::Row::json).collect(), lines);
+            return Ok(());
         }
 
         let app = AppContents::find(apps, text(NAME))?;
         // A project's services start in their order, and `up` has to know of an undo.
         let is_for_compose = app.app.kind == AppKind::ComposeProject
-            && matches!(action, Action::Restore | Action::Undo);
+            && matches!(action, Action::Restore | Action::Undo | Action::Restart);
         let access = ClusterAccess {
             transport,
             server: String::new(),
             local: None,
             settings: settings.clone(),
         };
-        let project = is_for_compose.then(|| Session::new(access, &app.title, terminal.clone()));
+        if action == Action::Logs {
+            let session = Session::for_app(access, &app, terminal.clone());
+            let options = compose::log_options(matches);
+            match app.app.kind {
+                AppKind::ComposeProject => session.logs(None, &options).await?,
+                _ => session.app_logs(&app, &options).await?,
+            }
+            return Ok(());
+        }
+        let project = is_for_compose.then(|| Session::for_app(access, &app, terminal.clone()));
         if is_for_compose {
             wording::add_project_flag("-p", &app.title);
         }
@@ -198,8 +232,20 @@ struct Invocation<'a> {
 impl Invocation<'_> {
     async fn run(&self, action: Action, app: &AppContents) -> anyhow::Result<()> {
         match action {
-            Action::List => self.list(std::slice::from_ref(app)).await?,
-            Action::Remove => anyhow::bail!("a removal finds its app by itself"),
+            Action::List | Action::Logs | Action::Remove => {
+                anyhow::bail!("{} does not run here", action.name())
+            }
+            Action::Restart => {
+                let options = StartOptions {
+                    restarts: true,
+                    ..StartOptions::default()
+                };
+                match self.project {
+                    Some(session) => session.start_services(None, &options).await?,
+                    None => self.operator.restart_app(app).await?,
+                }
+                self.say(vec![format!("Restarted {}.", app.title)]);
+            }
             Action::Snapshots => self.show_snapshots(
                 app,
                 self.operator.listed_by(Restic::list_with_updates).await?,
@@ -235,61 +281,6 @@ impl Invocation<'_> {
                 }
             }
         }
-        Ok(())
-    }
-
-    /// An app's last backup is that of its volume with the oldest one.
-    async fn list(&self, apps: &[AppContents]) -> anyhow::Result<()> {
-        let volumes = self.operator.volumes().await?;
-        let mut rows =
-            vec![["NAME", "NAMESPACE", "WORKLOADS", "VOLUMES", "LAST BACKUP"].map(str::to_owned)];
-        let mut objects = Vec::new();
-        for contents in apps {
-            let AppContents {
-                app,
-                workloads,
-                claims,
-                ..
-            } = contents;
-            let last = contents.claim_keys().into_iter().filter_map(|key| {
-                match volumes.iter().find(|(volume, _)| volume.claim == key) {
-                    Some((_, Frequency::Never)) => None,
-                    found => Some(found.and_then(|(volume, _)| volume.status().last_success)),
-                }
-            });
-            let times = Vec::from_iter(last);
-            let oldest = times.iter().flatten().min().copied();
-            let backup = match oldest {
-                Some(time) if times.contains(&None) => format!(
-                    "{}, but not of every volume",
-                    relative(time, Timestamp::now())
-                ),
-                Some(time) => relative(time, Timestamp::now()),
-                None if times.is_empty() => "-".to_owned(),
-                None => "never".to_owned(),
-            };
-            let cell = |names: Vec<String>| {
-                if names.is_empty() {
-                    "-".to_owned()
-                } else {
-                    names.join(",")
-                }
-            };
-            rows.push([
-                app.title().to_owned(),
-                app.namespace.clone(),
-                cell(workloads.iter().map(|name| name.to_lowercase()).collect()),
-                cell(claims.values().cloned().collect()),
-                backup,
-            ]);
-            let claims = Value::from_iter(
-                claims
-                    .iter()
-                    .map(|(claim, name)| json!({"name": name, "claim": claim})),
-            );
-            objects.push(json!({"name": app.title(), "namespace": app.namespace, "workloads": workloads, "volumes": claims, "lastBackup": times.iter().min()}));
-        }
-        self.show(&objects.into(), print::table(&rows));
         Ok(())
     }
 

@@ -31,7 +31,7 @@ use crate::volume::claims::compose_claim;
 use crate::volume::console::Terminal;
 use crate::{cluster_access, connection, print, tools, wording};
 
-pub(crate) use self::flags::cli;
+pub(crate) use self::flags::{cli, log_arguments};
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let Ok((action, arguments)) = Action::of(matches) else {
@@ -109,6 +109,17 @@ fn texts(matches: &ArgMatches, id: &str) -> Vec<String> {
         .flatten()
         .cloned()
         .collect()
+}
+
+pub(crate) fn log_options(matches: &ArgMatches) -> LogOptions {
+    LogOptions {
+        services: texts(matches, SERVICE),
+        follow: matches.get_flag("follow"),
+        tail: matches.get_one::<Option<u32>>("tail").copied().flatten(),
+        since: matches.get_one("since").copied(),
+        timestamps: matches.get_flag("timestamps"),
+        no_prefix: matches.get_flag("no-log-prefix"),
+    }
 }
 
 /// One subcommand with its arguments.
@@ -273,7 +284,7 @@ impl Invocation<'_> {
             }
             Action::List => return list::lines(self.arguments, self.is_json()).await,
             Action::Ps => return Ok(self.ps_lines(session.ps(project, &self.services()).await?)),
-            Action::Logs => session.logs(project, &self.log_options()).await?,
+            Action::Logs => session.logs(project, &log_options(self.arguments)).await?,
             Action::Exec => {
                 let mut arguments = cluster_access::kubectl_flags(self.arguments)?;
                 let exec = session
@@ -439,21 +450,6 @@ impl Invocation<'_> {
             restarts: self.action == Action::Restart,
             no_deps: self.flag("no-deps"),
             timeout_seconds: self.number("timeout"),
-        }
-    }
-
-    fn log_options(&self) -> LogOptions {
-        LogOptions {
-            services: self.services(),
-            follow: self.flag("follow"),
-            tail: self
-                .arguments
-                .get_one::<Option<u32>>("tail")
-                .copied()
-                .flatten(),
-            since: self.arguments.get_one("since").copied(),
-            timestamps: self.flag("timestamps"),
-            no_prefix: self.flag("no-log-prefix"),
         }
     }
 

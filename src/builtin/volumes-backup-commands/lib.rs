@@ -16,6 +16,7 @@ mod relocate;
 mod remove;
 mod replace;
 mod replicated;
+mod restart;
 mod restore;
 mod retry;
 pub mod stale;

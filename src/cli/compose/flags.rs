@@ -259,7 +259,12 @@ fn ps() -> Command {
 }
 
 fn logs() -> Command {
-    subcommand(Action::Logs, "Print the logs of the services").args([
+    subcommand(Action::Logs, "Print the logs of the services").args(log_arguments())
+}
+
+/// The arguments that `sampan app logs` has too.
+pub(crate) fn log_arguments() -> [Arg; 7] {
+    [
         services(),
         flag("follow", "Keep printing, also across restarts").short('f'),
         option("tail", "LINES")
@@ -273,7 +278,7 @@ fn logs() -> Command {
         flag("timestamps", "Print the time of each line").short('t'),
         flag("no-log-prefix", "Leave out the name of the service"),
         without_effect("no-color"),
-    ])
+    ]
 }
 
 fn exec() -> Command {

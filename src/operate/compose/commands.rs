@@ -47,7 +47,7 @@ use sampan_client::{Client, HttpsTransport};
 use sampan_config::Settings;
 use sampan_diagnose::{LocalNode, Source};
 use sampan_util::text::printable;
-use sampan_volumes_backup_commands::{Console, Operator};
+use sampan_volumes_backup_commands::{AppContents, Console, Operator};
 use sampan_volumes_backup_core::task::Progress;
 
 use self::error::Result;
@@ -104,6 +104,14 @@ impl Session {
             operator: operator.without_questions(),
             console,
             one_off: OnceLock::new(),
+        }
+    }
+
+    /// For an app of any kind, whose namespace need not follow from its name.
+    pub fn for_app(access: ClusterAccess, app: &AppContents, console: Arc<dyn Console>) -> Self {
+        Self {
+            namespace: app.app.namespace.clone(),
+            ..Self::new(access, &app.title, console)
         }
     }
 

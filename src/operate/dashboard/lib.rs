@@ -10,7 +10,7 @@ mod apps;
 mod certificates;
 mod cronjobs;
 pub mod history;
-mod links;
+pub mod links;
 pub mod local;
 mod nodes;
 mod pages;

@@ -9,10 +9,10 @@ use sampan_diagnose::web::USUAL_PORTS;
 use serde_json::Value;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Link<'a> {
-    pub(crate) namespace: &'a str,
-    pub(crate) service: &'a str,
-    pub(crate) url: String,
+pub struct Link<'a> {
+    pub namespace: &'a str,
+    pub service: &'a str,
+    pub url: String,
 }
 
 /// `None` for a wildcard or a pattern. The URL is safe as a link, whatever the route says.
@@ -31,7 +31,7 @@ fn argument<'a>(rule: &'a str, function: &str) -> Option<&'a str> {
 }
 
 /// Of an Ingress, an IngressRoute or an HTTPRoute; their fields do not overlap. `https_hosts` have certificates.
-pub(crate) fn of_route<'a>(route: &'a Value, https_hosts: &[&str]) -> Vec<Link<'a>> {
+pub fn of_route<'a>(route: &'a Value, https_hosts: &[&str]) -> Vec<Link<'a>> {
     let mut links = Vec::new();
     let mut add = |service: &'a str, host: &str, path: &str| {
         let is_https = route.has("spec.tls") || https_hosts.contains(&host);

@@ -63,6 +63,11 @@ impl AppContents {
             .get(claim.strip_prefix(&self.app.namespace)?.strip_prefix('/')?)
     }
 
+    /// Whether one of its workloads has made this Pod, or is that Pod.
+    pub fn has_pod(&self, pod: &Value) -> bool {
+        pod.namespace() == self.app.namespace && self.workloads.contains(&workload_of(pod))
+    }
+
     pub fn is_subject(&self, subject: &UndoSubject) -> bool {
         match subject {
             UndoSubject::Workload(name) => self.workloads.contains(name),

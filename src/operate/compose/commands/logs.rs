@@ -8,6 +8,8 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::BodyExt as _;
 use k8s_openapi::jiff::Timestamp;
+use sampan_types::app::workload_of;
+use sampan_volumes_backup_commands::AppContents;
 
 use super::error::{CommandError, Result};
 use super::{ContainerRow, ContainerState, Session, ps};
@@ -27,6 +29,13 @@ pub struct LogOptions {
     pub since: Option<Timestamp>,
     pub timestamps: bool,
     pub no_prefix: bool,
+}
+
+/// Whose containers are meant.
+#[derive(Clone, Copy)]
+enum Selection<'a> {
+    Project(Option<&'a Project>),
+    App(&'a AppContents),
 }
 
 /// The position in the log of one run of a container.
@@ -97,14 +106,84 @@ impl Session {
     /// Prints to standard output, until that is closed at the latest.
     pub async fn logs(&self, project: Option<&Project>, options: &LogOptions) -> Result<()> {
         let rows = self.ps(project, &options.services).await?;
+        self.print_logs(&rows, Selection::Project(project), options)
+            .await
+    }
+
+    /// Like [`Self::logs`], for an app of any kind. Its workloads and containers count as services.
+    pub async fn app_logs(&self, app: &AppContents, options: &LogOptions) -> Result<()> {
+        let selection = Selection::App(app);
+        let rows = self.containers(selection, &options.services).await?;
+        for name in &options.services {
+            if self
+                .containers(selection, std::slice::from_ref(name))
+                .await?
+                .is_empty()
+            {
+                return Err(CommandError::NoSuchService(name.clone()));
+            }
+        }
+        if rows.iter().all(|row| row.id.is_empty()) {
+            self.warn(&format!("no container of {} has started", app.title));
+        }
+        self.print_logs(&rows, selection, options).await
+    }
+
+    async fn containers(
+        &self,
+        selection: Selection<'_>,
+        services: &[String],
+    ) -> Result<Vec<ContainerRow>> {
+        let app = match selection {
+            Selection::Project(project) => {
+                return Ok(ps::rows(&self.pods().await?, &[], project, services));
+            }
+            Selection::App(app) => app,
+        };
+        let mut rows = Vec::new();
+        for pod in self
+            .list("Pod")
+            .await?
+            .iter()
+            .filter(|pod| app.has_pod(pod))
+        {
+            let workload = workload_of(pod);
+            let own = ps::rows(std::slice::from_ref(pod), &[], None, &[]);
+            let is_alone = own.len() == 1;
+            for mut row in own {
+                let names = [
+                    row.container.as_str(),
+                    row.name.as_str(),
+                    workload.rsplit('/').next().unwrap_or_default(),
+                ];
+                if services.is_empty() || services.iter().any(|name| names.contains(&name.as_str()))
+                {
+                    row.service = if is_alone {
+                        row.name.clone()
+                    } else {
+                        format!("{}/{}", row.name, row.container)
+                    };
+                    rows.push(row);
+                }
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn print_logs(
+        &self,
+        rows: &[ContainerRow],
+        selection: Selection<'_>,
+        options: &LogOptions,
+    ) -> Result<()> {
         if options.follow {
-            return self.follow_logs(&rows, project, options).await;
+            return self.follow_logs(rows, selection, options).await;
         }
 
         let mut result = Ok(());
         for row in rows.iter().filter(|row| !row.id.is_empty()) {
             match self
-                .print_log(row, &mut LogCursor::new(row, &rows, options), options)
+                .print_log(row, &mut LogCursor::new(row, rows, options), options)
                 .await
             {
                 Ok(()) => {}
@@ -136,7 +215,7 @@ impl Session {
     async fn follow_logs(
         &self,
         first: &[ContainerRow],
-        project: Option<&Project>,
+        selection: Selection<'_>,
         options: &LogOptions,
     ) -> Result<()> {
         // By container ID; `None` while the log is being read, and after its end.
@@ -147,7 +226,7 @@ impl Session {
         );
         let mut streams = FuturesUnordered::new();
         loop {
-            let rows = ps::rows(&self.pods().await?, &[], project, &options.services);
+            let rows = self.containers(selection, &options.services).await?;
             for row in rows.iter().filter(|row| !row.id.is_empty()).cloned() {
                 let from_start = || {
                     Some(LogCursor {

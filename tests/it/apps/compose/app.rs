@@ -18,7 +18,7 @@ fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
     upgrade(host, "old");
     assert_eq!(append(host, "1"), ["old 1", "old 1"]);
     assert_has(
-        &host.run("", "sampan app list"),
+        &host.run("", "sampan app list -o wide"),
         &[
             "wiki",
             "statefulset/db,statefulset/web",

@@ -1,0 +1,463 @@
+//! `sampan app list`.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use sampan_api::json::{Json as _, has_labels};
+use sampan_api::{GroupVersionResource, Quantity, Target};
+use sampan_client::{HttpsTransport, ListParams};
+use sampan_dashboard::links;
+use sampan_diagnose::apps::{App as WorkloadState, AppState};
+use sampan_diagnose::{Kind, Source};
+use sampan_util::text::one_line;
+use sampan_volumes_backup_commands::{AppContents, Operator};
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::schedule::Frequency;
+use sampan_volumes_backup_core::workloads::list_kind;
+use serde_json::{Value, json};
+
+use crate::backup::{relative, size};
+use crate::print;
+
+/// Of 100 columns; the rest is for a waiting update.
+const MAX_WIDTH: usize = 92;
+const GAP: usize = 2;
+const HEADER: [&str; 7] = [
+    "NAME",
+    "STATE",
+    "ADDRESS",
+    "MEMORY",
+    "DISK",
+    "LAST BACKUP",
+    "VOLUMES",
+];
+/// The columns that give way, in this order, each with its min width.
+const SHRINKING: [(usize, usize); 4] = [(6, 7), (2, 21), (0, 16), (2, 7)];
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
+const ROUTE_KINDS: [&str; 3] = ["Ingress", "IngressRoute", "HTTPRoute"];
+
+/// What the rows are made of.
+#[derive(Default)]
+struct Facts {
+    /// `None` if they cannot be read.
+    states: Option<Vec<WorkloadState>>,
+    volumes: Vec<(Volume, Frequency)>,
+    pods: Vec<Value>,
+    services: Vec<Value>,
+    routes: Vec<Value>,
+    pod_metrics: Vec<Value>,
+}
+
+/// One app.
+pub(super) struct Row<'a> {
+    contents: &'a AppContents,
+    state: String,
+    /// The best first.
+    addresses: Vec<String>,
+    memory_bytes: Option<u64>,
+    /// The sizes of the volumes at their last backups; `None` for one that has had none.
+    volume_bytes: Vec<Option<u64>>,
+    /// Of the volumes that have not opted out.
+    backups: Vec<Option<Timestamp>>,
+}
+
+/// An empty namespace stands for all.
+pub(super) async fn rows<'a>(
+    operator: &Operator,
+    transport: HttpsTransport,
+    namespace: &str,
+    apps: &'a [AppContents],
+) -> anyhow::Result<Vec<Row<'a>>> {
+    let all = ListParams::default();
+    let list = |kind| list_kind(operator.client(), kind, namespace, &all);
+    let mut routes = Vec::new();
+    for kind in ROUTE_KINDS {
+        routes.extend(sampan_client::optional(list(kind).await)?.unwrap_or_default());
+    }
+
+    let pod_metrics = pod_metrics(&transport, namespace).await;
+    let source = Source::over(transport, "", None, DIAGNOSIS_TIMEOUT);
+    let problems = source.overview(namespace).await.list;
+    let facts = Facts {
+        states: problems.is_complete.then_some(problems.apps),
+        volumes: operator.volumes().await?,
+        pods: list("Pod").await?,
+        services: list("Service").await?,
+        routes,
+        pod_metrics: pod_metrics.unwrap_or_default(),
+    };
+    Ok(apps
+        .iter()
+        .map(|contents| Row::new(contents, &facts))
+        .collect())
+}
+
+/// Without retries, since the metrics may be turned off, or wait for a node that is down.
+async fn pod_metrics(transport: &HttpsTransport, namespace: &str) -> Option<Vec<Value>> {
+    let target = Target {
+        resource: GroupVersionResource {
+            group: "metrics.k8s.io".into(),
+            version: "v1beta1".into(),
+            resource: "pods".into(),
+        },
+        namespace: (!namespace.is_empty()).then(|| namespace.to_owned()),
+        name: None,
+        subresource: None,
+    };
+    let client = sampan_client::Client::new(std::sync::Arc::new(transport.clone()));
+    let all = ListParams::default();
+    let list = tokio::time::timeout(5 * DIAGNOSIS_TIMEOUT, client.list_raw(&target, &all));
+    let items = list.await.ok()?.ok()?.items;
+    items
+        .iter()
+        .map(|item| serde_json::from_slice(item).ok())
+        .collect()
+}
+
+impl<'a> Row<'a> {
+    fn new(contents: &'a AppContents, facts: &Facts) -> Self {
+        let pods = Vec::from_iter(facts.pods.iter().filter(|pod| contents.has_pod(pod)));
+        let volumes = Vec::from_iter(
+            contents
+                .claim_keys()
+                .into_iter()
+                .map(|key| facts.volumes.iter().find(|(volume, _)| volume.claim == key)),
+        );
+        let backups = volumes.iter().filter_map(|found| match found {
+            Some((_, Frequency::Never)) => None,
+            found => Some(found.and_then(|(volume, _)| volume.status().last_success)),
+        });
+        Self {
+            contents,
+            state: facts
+                .states
+                .as_ref()
+                .map_or_else(|| "unknown".to_owned(), |all| state(contents, all)),
+            addresses: addresses(&pods, facts),
+            memory_bytes: memory(&pods, &facts.pod_metrics),
+            backups: backups.collect(),
+            volume_bytes: volumes
+                .iter()
+                .map(|found| found.and_then(|(volume, _)| volume.status().bytes))
+                .collect(),
+        }
+    }
+
+    fn disk_bytes(&self) -> Option<u64> {
+        self.volume_bytes
+            .iter()
+            .flatten()
+            .copied()
+            .reduce(u64::saturating_add)
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let AppContents {
+            app,
+            workloads,
+            claims,
+            ..
+        } = self.contents;
+        let claims = claims
+            .iter()
+            .map(|(claim, name)| json!({"name": name, "claim": claim}));
+        json!({
+            "name": app.title(), "namespace": app.namespace, "workloads": workloads, "volumes": Value::from_iter(claims),
+            "lastBackup": self.backups.iter().min(), "state": self.state, "addresses": self.addresses,
+            "memoryBytes": self.memory_bytes, "diskBytes": self.disk_bytes().filter(|_| !self.volume_bytes.contains(&None)),
+        })
+    }
+
+    /// An app's last backup is that of its volume with the oldest one.
+    fn cells(&self, name: String, addresses: &[String]) -> [String; 7] {
+        let backup = match self.backups.iter().flatten().min() {
+            Some(_) if self.backups.contains(&None) => "incomplete".to_owned(),
+            Some(time) => relative(*time, Timestamp::now()),
+            None if self.backups.is_empty() => "-".to_owned(),
+            None => "never".to_owned(),
+        };
+        let disk = match self.disk_bytes() {
+            Some(bytes) if self.volume_bytes.contains(&None) => format!(">{}", size(bytes)),
+            Some(bytes) => size(bytes),
+            None if self.volume_bytes.is_empty() => "-".to_owned(),
+            None => "unknown".to_owned(),
+        };
+        let memory = self.memory_bytes.map_or_else(|| "-".to_owned(), size);
+        let volumes = cell(self.contents.claims.values().cloned());
+        [
+            name,
+            self.state.clone(),
+            cell(addresses.iter().cloned()),
+            memory,
+            disk,
+            backup,
+            volumes,
+        ]
+    }
+}
+
+fn cell(names: impl Iterator<Item = String>) -> String {
+    let text = Vec::from_iter(names).join(",");
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        text
+    }
+}
+
+/// The worst state of its workloads, as `sampan status` has them.
+fn state(contents: &AppContents, all: &[WorkloadState]) -> String {
+    let own = all.iter().filter(|workload| {
+        let subject = &workload.subject;
+        subject.namespace == contents.app.namespace
+            && contents
+                .workloads
+                .contains(&format!("{}/{}", subject.kind, subject.name))
+    });
+    // A job that has succeeded does not keep a stopped app up, and one that waits for its first run does not keep an app starting.
+    let rank = |workload: &&WorkloadState| match workload.state {
+        AppState::Down => 5,
+        AppState::Degraded => 4,
+        _ if workload.subject.kind == Kind::CronJob => 0,
+        AppState::Starting => 3,
+        AppState::Stopped => 1,
+        _ if workload.last_success.is_some() => 0,
+        _ => 2,
+    };
+    let worst = own
+        .max_by_key(rank)
+        .map_or(AppState::Stopped, |workload| workload.state);
+    json!(worst).as_str().unwrap_or_default().to_owned()
+}
+
+/// Host names, then the ports of load balancers, then those on nodes.
+fn addresses(pods: &[&Value], facts: &Facts) -> Vec<String> {
+    let services = Vec::from_iter(facts.services.iter().filter(|service| {
+        let selector = service.at("spec.selector");
+        selector.as_object().is_some_and(|all| !all.is_empty())
+            && pods.iter().any(|pod| {
+                pod.namespace() == service.namespace()
+                    && has_labels(selector, pod.at("metadata.labels"))
+            })
+    }));
+    let links = facts
+        .routes
+        .iter()
+        .flat_map(|route| links::of_route(route, &[]));
+    let own = links.filter(|link| {
+        services
+            .iter()
+            .any(|service| service.namespace() == link.namespace && service.name() == link.service)
+    });
+    let mut found = Vec::from_iter(own.filter_map(|link| {
+        Some(
+            link.url
+                .split_once("://")?
+                .1
+                .trim_end_matches('/')
+                .to_owned(),
+        )
+    }));
+    found.sort_by_key(String::len);
+
+    let socket = |address: &str, port: &Value| {
+        let port = u16::try_from(port.as_u64()?).ok()?;
+        Some(std::net::SocketAddr::new(address.parse().ok()?, port).to_string())
+    };
+    let node_address = pods.first().map_or("", |pod| pod.text("status.hostIP"));
+    for service in services {
+        let balancer = service.at("status.loadBalancer.ingress")[0].text("ip");
+        let ports = service.list("spec.ports").iter();
+        found.extend(ports.filter_map(|port| {
+            socket(balancer, &port["port"]).or_else(|| socket(node_address, &port["nodePort"]))
+        }));
+    }
+    for pod in pods {
+        let ports = pod
+            .list("spec.containers")
+            .iter()
+            .flat_map(|container| container.list("ports"));
+        found.extend(ports.filter_map(|port| {
+            let bound = port["hostIP"]
+                .as_str()
+                .filter(|address| !["0.0.0.0", "::"].contains(address));
+            socket(
+                bound.unwrap_or(pod.text("status.hostIP")),
+                &port["hostPort"],
+            )
+        }));
+    }
+
+    let mut seen = std::collections::BTreeSet::new();
+    found.retain(|address| seen.insert(address.clone()));
+    found
+}
+
+/// The working set of all containers; `None` if none was measured.
+fn memory(pods: &[&Value], pod_metrics: &[Value]) -> Option<u64> {
+    let own = pod_metrics.iter().filter(|sample| {
+        pods.iter()
+            .any(|pod| pod.name() == sample.name() && pod.namespace() == sample.namespace())
+    });
+    let containers = own.flat_map(|sample| sample.list("containers"));
+    let amounts =
+        containers.filter_map(|container| container.text("usage.memory").parse::<Quantity>().ok());
+    amounts
+        .map(|amount| amount.as_f64() as u64)
+        .reduce(u64::saturating_add)
+}
+
+/// With the first address of each app, and cut to [`MAX_WIDTH`].
+pub(super) fn table(rows: &[Row<'_>]) -> Vec<String> {
+    let mut cells = vec![HEADER.map(str::to_owned)];
+    for row in rows {
+        let AppContents { app, title, .. } = row.contents;
+        let has_namesake = rows
+            .iter()
+            .any(|other| other.contents.title == *title && other.contents.app != *app);
+        let name = if has_namesake {
+            app.arguments()
+        } else {
+            title.clone()
+        };
+        cells.push(row.cells(name, row.addresses.get(..1).unwrap_or_default()));
+    }
+    fitted(&cells)
+}
+
+/// With all names in full.
+pub(super) fn wide_table(rows: &[Row<'_>]) -> Vec<String> {
+    let widen = |[name, state, address, memory, disk, backup, volumes]: [String; 7],
+                 namespace: &str,
+                 workloads: String| {
+        [
+            name,
+            namespace.to_owned(),
+            state,
+            address,
+            memory,
+            disk,
+            backup,
+            volumes,
+            workloads,
+        ]
+    };
+    let mut cells = vec![widen(
+        HEADER.map(str::to_owned),
+        "NAMESPACE",
+        "WORKLOADS".to_owned(),
+    )];
+    for row in rows {
+        let AppContents {
+            app,
+            title,
+            workloads,
+            ..
+        } = row.contents;
+        let workloads = cell(workloads.iter().map(|name| name.to_lowercase()));
+        cells.push(widen(
+            row.cells(title.clone(), &row.addresses),
+            &app.namespace,
+            workloads,
+        ));
+    }
+    print::table(&cells)
+}
+
+fn fitted(rows: &[[String; 7]]) -> Vec<String> {
+    let mut widths: [usize; 7] = std::array::from_fn(|column| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    });
+    for (column, min_width) in SHRINKING {
+        let total = widths.iter().sum::<usize>() + GAP * (widths.len() - 1);
+        let spare = widths[column].saturating_sub(min_width);
+        widths[column] -= spare.min(total.saturating_sub(MAX_WIDTH));
+    }
+
+    let line = |row: &[String; 7]| {
+        let cells = row.iter().zip(widths).map(|(text, width)| {
+            let mut text = one_line(text);
+            if text.chars().count() > width {
+                text = text.chars().take(width - 1).chain(['…']).collect();
+            }
+            format!("{text:<0$}", width + GAP)
+        });
+        String::from_iter(cells).trim_end().to_owned()
+    };
+    rows.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_widest_row_fits_and_names_give_way_last() {
+        let long = "a".repeat(300);
+        let long = long.as_str();
+        let widest = [
+            long,
+            "degraded",
+            long,
+            "1023.9 MiB",
+            ">1023.9 GiB",
+            "119 minutes ago",
+            long,
+        ];
+        let lines = fitted(&[HEADER, widest].map(|row| row.map(str::to_owned)));
+        assert!(
+            lines.iter().all(|line| line.chars().count() <= MAX_WIDTH),
+            "{lines:?}"
+        );
+
+        let usual = [
+            "home-assistant",
+            "up",
+            "192.168.100.100:18123",
+            "1.0 GiB",
+            "1.0 GiB",
+            "3 hours ago",
+            long,
+        ];
+        let lines = fitted(&[HEADER, usual].map(|row| row.map(str::to_owned)));
+        assert!(
+            lines[1].starts_with("home-assistant  up     192.168.100.100:18123  "),
+            "{lines:?}"
+        );
+    }
+
+    #[test]
+    fn host_names_come_before_ports_and_only_the_apps_own_count() {
+        let pod = json!({
+            "metadata": {"namespace": "a", "name": "web", "labels": {"app": "web"}}, "status": {"hostIP": "10.0.0.2"},
+            "spec": {"containers": [{"ports": [{"hostPort": 81}, {"hostPort": 82, "hostIP": "127.0.0.1"}, {"containerPort": 83}]}]},
+        });
+        let service = |namespace: &str, address: &str| {
+            json!({
+                "metadata": {"namespace": namespace, "name": "web"}, "spec": {"selector": {"app": "web"}, "ports": [{"port": 81}]},
+                "status": {"loadBalancer": {"ingress": [{"ip": address}]}},
+            })
+        };
+        let route = |namespace: &str| {
+            json!({
+                "metadata": {"namespace": namespace},
+                "spec": {"rules": [{"host": format!("{namespace}.local"), "http": {"paths": [{"backend": {"service": {"name": "web"}}}]}}]},
+            })
+        };
+        let facts = Facts {
+            services: vec![service("a", "10.0.0.2"), service("b", "10.0.0.9")],
+            routes: vec![route("a"), route("b")],
+            ..Facts::default()
+        };
+        assert_eq!(
+            addresses(&[&pod], &facts),
+            ["a.local", "10.0.0.2:81", "127.0.0.1:82"]
+        );
+
+        let sample = |namespace: &str| json!({"metadata": {"namespace": namespace, "name": "web"}, "containers": [{"usage": {"memory": "2Ki"}}]});
+        assert_eq!(memory(&[&pod], &[sample("a"), sample("b")]), Some(2048));
+    }
+}

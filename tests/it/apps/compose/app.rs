@@ -1,5 +1,7 @@
 //! `sampan app` on a Helm release whose database is a workload of its own, and on a Compose project.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::assert_has;
@@ -62,6 +64,7 @@ fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
 
     a_project_is_restored_without_a_trace_or_its_shared_directory(host);
     one_file_comes_back_by_the_owners_names(host);
+    any_app_is_listed_logged_and_restarted(host);
     a_removed_release_comes_back_as_printed(host);
     a_project_whose_directory_has_vanished_is_restored_or_removed(host);
 }
@@ -112,6 +115,56 @@ fn one_file_comes_back_by_the_owners_names(host: &Host) {
     assert_has(
         &host.refusal("", "sampan volume backup ./data"),
         &["`./data -n archive`, `./data -n player`"],
+    );
+}
+
+fn any_app_is_listed_logged_and_restarted(host: &Host) {
+    let pod_uids = || {
+        let all = run(&mut host
+            .server
+            .kubectl("get pods -A -o jsonpath={.items[*].metadata.uid}"));
+        BTreeSet::from_iter(all.split_whitespace().map(str::to_owned))
+    };
+    let before = pod_uids();
+    host.run("", "sampan app restart wiki; sampan app restart player");
+    assert_eq!(
+        pod_uids().intersection(&before).count(),
+        1,
+        "only archive keeps its Pod"
+    );
+
+    for (namespace, pod) in [
+        ("default", "web-0"),
+        ("default", "db-0"),
+        ("player", "web-0"),
+    ] {
+        let script = format!("echo hello from {namespace}/{pod} >/proc/1/fd/1");
+        run(&mut host
+            .server
+            .kubectl_args(&["exec", "-n", namespace, pod, "--", "sh", "-c", &script]));
+    }
+    let sampan = |line: &str| attempt(&mut host.shell(&host.node, "", &format!("sampan {line}")));
+    eventually("the logs have those lines", || {
+        let logs = sampan("app logs wiki db")? + &sampan("app logs player --tail 1")?;
+        let is_right = logs.contains("db-0 | hello from default/db-0")
+            && logs.contains("web | hello from player/web-0")
+            && !logs.contains("default/web-0");
+        is_right.then_some(()).ok_or(logs)
+    });
+    eventually("the list has a state and measurements", || {
+        let text = sampan("app list -n player -o json")?;
+        let app = &serde_json::from_str::<Value>(&text).unwrap()[0];
+        let is_right = app["state"] == "up"
+            && ["memoryBytes", "diskBytes"]
+                .iter()
+                .all(|key| app[key].as_u64() > Some(0))
+            && app["lastBackup"].is_string();
+        is_right.then_some(()).ok_or(text)
+    });
+    let list = host.run("", "sampan app list");
+    assert!(
+        list.lines().all(|line| line.chars().count() <= 100),
+        "{list}"
     );
 }
 

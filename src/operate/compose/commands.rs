@@ -17,6 +17,7 @@ mod exec;
 mod facts;
 mod health;
 mod hidden_files;
+mod image_changes;
 mod images;
 mod isolation;
 mod lifecycle;

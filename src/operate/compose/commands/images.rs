@@ -7,11 +7,14 @@ use sampan_api::json::Json as _;
 use sampan_kubelet::images::inspect::{
     ImageDetails, PULL_PATH, PullPolicy, PullRequest, PullResponse,
 };
+use sampan_types::keys;
 
 use super::api::{is_schedulable, is_server};
 use super::docker_images::{BUILT, with_built_images};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
+use super::image_changes::PulledImage;
+use super::updates::present_images;
 use super::{Choices, Session, versions};
 use crate::convert;
 use crate::model::Project;
@@ -32,6 +35,8 @@ impl Session {
         let survey = self.survey(project, choices).await?;
         let project = &with_built_images(project, &survey);
         let node = pulling_node(&survey)?;
+        let deployed = present_images(&survey.record, &self.live_objects().await?);
+        let undone = survey.record.annotation(keys::COMPOSE_UNDONE);
         let mut failures = Vec::new();
         let mut pulled = BTreeMap::new();
         for image in convert::images(project) {
@@ -41,6 +46,13 @@ impl Session {
             ) {
                 continue;
             }
+            let recorded = versions::recorded(&survey.record)
+                .get(image.as_str())
+                .copied();
+            let before = match recorded {
+                Some(digest) => Some(digest.to_owned()),
+                None => self.cached_digest(node, &image).await,
+            };
             match self
                 .request_image(node, &image, PullPolicy::Always, is_quiet)
                 .await
@@ -50,15 +62,17 @@ impl Session {
                     ..
                 }) => failures.push(format!("{image}: {warning}")),
                 Ok(PullResponse::Ready { image: details, .. }) => {
-                    if !is_quiet {
-                        self.note(&format!("{image}: pulled on node {node}"));
-                    }
-                    let recorded = versions::recorded(&survey.record)
-                        .get(image.as_str())
-                        .copied();
                     let details = self
                         .keep_equal_version(node, &image, recorded, *details)
                         .await?;
+                    if !is_quiet {
+                        let result = PulledImage {
+                            name: &image,
+                            before: before.as_deref(),
+                            after: details.digest.as_deref(),
+                        };
+                        self.note(&result.describe(&deployed, undone.unwrap_or_default()));
+                    }
                     pulled.insert(image, image_facts(details));
                 }
                 Ok(_) => failures.push(format!("{image}: not found")),
@@ -70,6 +84,15 @@ impl Session {
                 .await?;
         }
         Ok(failures)
+    }
+
+    /// The digest that a tag has on the node. A failure is left to the pull that follows.
+    async fn cached_digest(&self, node: &str, image: &str) -> Option<String> {
+        let cached = self.request_image(node, image, PullPolicy::Never, true);
+        match cached.await {
+            Ok(PullResponse::Ready { image, .. }) => image.digest,
+            _ => None,
+        }
     }
 
     /// Pulls only the images of selected services, and none in a dry run. `flag` is the value of `--pull`.

@@ -6,11 +6,12 @@ use sampan_api::json::Json as _;
 use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
 
-use super::api::{Write, title};
+use super::api::{Write, counterpart, title};
 use super::changes::{self, Change, Changes};
 use super::docker_images::diverged_images;
 use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
+use super::image_changes::new_images;
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
 use super::{Choices, PullPolicy, Session, hidden_files, originals, record, refuse, run, user};
@@ -118,7 +119,7 @@ impl Session {
             .plan_update(project, &plan, &survey, &live, options)
             .await?;
         if options.dry_run {
-            return Ok((steps.describe(), None));
+            return Ok((steps.describe(&plan, &live), None));
         }
         self.confirm_copies(&steps.copies, &survey).await?;
 
@@ -267,12 +268,16 @@ fn absent_home(plan: &Plan, survey: &Survey) -> Option<String> {
 }
 
 impl Steps<'_> {
-    fn describe(&self) -> Vec<String> {
-        let mut lines = Vec::from_iter(
-            self.changes
-                .iter()
-                .map(|(title, change)| format!("would {} {title}", change.verb())),
-        );
+    fn describe(&self, plan: &Plan, live: &[Value]) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (changed, change) in &self.changes {
+            lines.push(format!("would {} {changed}", change.verb()));
+            let mut workloads = plan.workloads.iter().map(|workload| &workload.object);
+            if let Some(planned) = workloads.find(|object| title(object) == *changed) {
+                let images = new_images(planned, counterpart(live, planned));
+                lines.extend(images.iter().map(|image| format!("  {image}")));
+            }
+        }
         lines.extend(
             self.stale
                 .iter()

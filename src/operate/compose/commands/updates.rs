@@ -96,7 +96,7 @@ fn has_one_pod(workload: &Value) -> bool {
     workload["spec"]["replicas"] == 1 || workload["status"]["active"] == 1
 }
 
-fn image_ids(workload: &Value) -> &str {
+pub(super) fn image_ids(workload: &Value) -> &str {
     workload
         .at("spec.template")
         .annotation(keys::COMPOSE_IMAGE_IDS)

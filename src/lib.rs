@@ -58,7 +58,8 @@
 //! | `builtin/ingress` | 4 | Ingress and Gateway API: the route compiler and the proxy |
 //! | `builtin/addons` | 4 | manifests, Helm charts and the service load balancer |
 //! | `builtin/issuer` | 5 | certificates for the hosts that `ingress` lists: the home CA, ACME, DNS providers; notices about certificates that nothing renews |
-//! | `builtin/images` | 5 | the servers' side of image sharing, imports and retention |
+//! | `builtin/updates` | 4 | which images the apps run, the last check for newer ones, and the commands that apply them; a library, not an actor |
+//! | `builtin/images` | 5 | the servers' side of image sharing, imports and retention; the check for newer images |
 //! | `builtin/failover` | 6 | early replacement of a failed node's Pods |
 //! | `builtin/sites` | 6 | which workloads have run at home, and which Pods are at a remote site by accident |
 //! | `builtin/replication` | 5 | replicated volumes: the pure protocol and its simulation, and the node's side on DRBD |

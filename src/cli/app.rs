@@ -2,6 +2,7 @@
 
 mod list;
 mod remove;
+mod updates;
 
 use std::sync::Arc;
 
@@ -102,6 +103,7 @@ pub(crate) fn cli() -> Command {
             )
             .args(remove::arguments()),
         ])
+        .subcommand(updates::cli())
 }
 
 /// The flags that `sampan compose restore` has too.
@@ -138,6 +140,9 @@ pub(crate) async fn restore_request(
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    if let Some(matches) = matches.subcommand_matches(updates::COMMAND) {
+        return updates::run(matches);
+    }
     let (action, matches) = Action::of(matches)?;
     let settings = connection::settings(matches)?;
     let terminal = Arc::new(

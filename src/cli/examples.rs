@@ -154,6 +154,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("app restore", &["sudo sampan app restore gitea", "sudo sampan app restore gitea --at 2d --path ./data/app.ini"]),
     ("app undo", &["sudo sampan app undo photos", "sudo sampan app undo photos --exclude cache"]),
     ("app remove", &["sudo sampan app remove gitea"]),
+    ("app updates", &["sudo sampan app updates", "sudo sampan app updates photos --metered"]),
     ("volume", &["sudo sampan volume list", "sudo sampan volume restore photos -n media --at 3h"]),
     ("volume list", &["sudo sampan volume list", "sudo sampan volume list -n media -o json"]),
     ("volume backup", &[

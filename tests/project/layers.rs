@@ -44,7 +44,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("addons", ACTOR),
     ("replication", ACTOR),
     ("issuer", "ingress"),
-    ("images", "apiserver kubelet"),
+    ("updates", "client"),
+    ("images", "apiserver kubelet updates"),
     ("failover", "images scheduler"),
     ("sites", "images scheduler"),
     ("volumes", "client config host"),
@@ -65,7 +66,7 @@ const LAYERS: &[(&str, &str)] = &[
         "data-dir installer kubelet network replication",
     ),
     ("migrate", "apiserver data-dir installer network volumes"),
-    ("diagnose", "ingress network scheduler"),
+    ("diagnose", "ingress network scheduler updates"),
     ("notify", "diagnose"),
     ("dashboard", "diagnose"),
 ];

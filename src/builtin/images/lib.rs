@@ -8,5 +8,6 @@ pub mod kubelets;
 pub mod last_run;
 pub mod resources;
 pub mod retention;
+pub mod update_check;
 pub mod upload;
 pub mod workload;

@@ -5,6 +5,7 @@ mod download;
 mod fallback;
 mod gc;
 pub mod inspect;
+pub mod lookup;
 mod name;
 pub mod protocol;
 pub mod pull_records;
@@ -87,6 +88,7 @@ pub struct Puller {
     downloads: Arc<Downloads>,
     tickets: Arc<Tickets>,
     silent: Arc<SilentRegistries>,
+    rate_limits: Arc<lookup::RateLimits>,
     imported: watch::Receiver<Imported>,
     records: PullRecords,
     gc: Arc<gc::GcState>,
@@ -115,6 +117,7 @@ impl Puller {
             downloads: Arc::default(),
             tickets: Arc::new(Tickets::new(site::MAX_TICKETS)),
             silent: Arc::default(),
+            rate_limits: Arc::default(),
             imported,
             records: PullRecords::new(&settings.agent_dir),
             gc: Arc::new(gc::GcState::load(&settings.agent_dir)),

@@ -93,7 +93,7 @@ fn host_matches(pattern: &str, host: &str) -> bool {
 }
 
 /// `user:password` in base64, with or without padding and line breaks.
-fn decode_auth(auth: &str) -> Option<(String, String)> {
+pub(super) fn decode_auth(auth: &str) -> Option<(String, String)> {
     let digits = auth.replace(|c: char| c == '=' || c.is_whitespace(), "");
     let decoded = STANDARD_NO_PAD.decode(digits).ok()?;
     let text = String::from_utf8_lossy(&decoded);

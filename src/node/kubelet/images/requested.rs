@@ -211,7 +211,10 @@ impl Puller {
     }
 
     /// A node gets the layers of an import only for a Pod, so a server describes it.
-    async fn import_details(&self, image: &str) -> Result<Option<ImageDetails>, SharingError> {
+    pub(super) async fn import_details(
+        &self,
+        image: &str,
+    ) -> Result<Option<ImageDetails>, SharingError> {
         if self.importer().is_none() {
             return Ok(None);
         }

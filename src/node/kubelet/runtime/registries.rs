@@ -3,6 +3,7 @@
 //! Mirrors and TLS settings become containerd's `hosts.toml` files ([`hosts`]). Credentials are passed with each pull,
 //! because containerd is dropping `registry.configs`.
 
+pub mod access;
 mod endpoint;
 mod hosts;
 #[cfg(test)]

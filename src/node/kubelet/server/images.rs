@@ -39,12 +39,21 @@ pub(super) async fn offer(State(context): Shared, body: Bytes) -> HandlerResult 
     Ok(json(&serde_json::json!(offer)))
 }
 
-pub(super) async fn pull(State(context): Shared, body: Bytes) -> HandlerResult {
+fn parse_small<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpError> {
     if body.len() > MAX_PULL_REQUEST_BYTES {
         let message = format!("the request is larger than {MAX_PULL_REQUEST_BYTES} bytes");
         return Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
     }
-    let response = puller(&context)?.pull_on_request(parse(&body)?).await;
+    parse(body)
+}
+
+pub(super) async fn lookup(State(context): Shared, body: Bytes) -> HandlerResult {
+    let response = puller(&context)?.look_up(&parse_small(&body)?).await;
+    Ok(json(&serde_json::json!(response)))
+}
+
+pub(super) async fn pull(State(context): Shared, body: Bytes) -> HandlerResult {
+    let response = puller(&context)?.pull_on_request(parse_small(&body)?).await;
     Ok(json(&serde_json::json!(response)))
 }
 

@@ -8,6 +8,7 @@ use super::{
     HandlerResult, HttpError, ServerContext, exposition, images, json, logs, metrics, node_logs,
 };
 use crate::images::inspect::PULL_PATH;
+use crate::images::lookup::LOOKUP_PATH;
 use crate::images::protocol::{
     BLOBS_PATH, INVENTORY_PATH, OFFER_PATH, STANDBY_PATH, TICKET_PATH, TICKETED_BLOBS_PATH,
     TICKETED_STATE_PATH,
@@ -98,6 +99,7 @@ fn routes() -> Vec<Route<Arc<ServerContext>>> {
         (TICKET_PATH, NOTHING, post(images::ticket)),
         (STANDBY_PATH, NOTHING, post(images::standby)),
         (PULL_PATH, NOTHING, post(images::pull)),
+        (LOOKUP_PATH, NOTHING, post(images::lookup)),
         ("/logs", ANYTHING, get(node_log)),
         ("/debug", ANYTHING, disabled("debug")),
         ("/checkpoint", ANYTHING, disabled("checkpoint")),
@@ -416,6 +418,7 @@ mod tests {
     fn finest_right_first() {
         assert_eq!(subresources("/pods"), ["pods", "proxy"]);
         assert_eq!(subresources(PULL_PATH), ["proxy"]);
+        assert_eq!(subresources(LOOKUP_PATH), ["proxy"]);
         assert_eq!(subresources("/podsx"), ["proxy"]);
         assert_eq!(subresources("/metrics/resource"), ["metrics"]);
         assert_eq!(subresources("/exec/a/b/c"), ["proxy"]);

@@ -102,7 +102,7 @@ impl Registries {
         lines.join("\n") + "\n"
     }
 
-    fn url(&self, endpoint: &Endpoint) -> String {
+    pub(super) fn url(&self, endpoint: &Endpoint) -> String {
         let tls = self.own_tls(&endpoint.host);
         endpoint.url(tls.is_some_and(|tls| tls.ca_file.is_some() || tls.cert_file.is_some()))
     }
@@ -131,6 +131,11 @@ fn tls_lines(tls: &Tls) -> Vec<String> {
         lines.push("skip_verify = true".to_owned());
     }
     lines
+}
+
+/// Whether the owner has written the `hosts.toml` in this directory of `certs.d`. `None` if there is none.
+pub(super) fn is_hand_written(directory: &Path) -> Result<Option<bool>, disk::Error> {
+    Ok(author(&directory.join("hosts.toml"))?.map(|author| author == Author::User))
 }
 
 #[derive(PartialEq, Eq)]

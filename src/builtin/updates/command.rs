@@ -1,0 +1,83 @@
+//! The commands that apply an update, for the owner to paste. Pure.
+
+use std::path::Path;
+
+use sampan_api::json::Json as _;
+use sampan_types::app::AppKind;
+use sampan_types::keys;
+use sampan_util::text::shell_word;
+use serde_json::Value;
+
+use crate::inventory::UsedImage;
+
+/// Pulls the tags of the Compose project with this Namespace, and applies them.
+pub fn for_project(namespace: &Value) -> String {
+    let directory = namespace.annotation(keys::COMPOSE_DIRECTORY).unwrap_or(".");
+    let project = namespace
+        .annotation(keys::COMPOSE_NAME)
+        .unwrap_or(namespace.name());
+    let compose = if Path::new(directory).ends_with(project) {
+        "sudo sampan compose".to_owned()
+    } else {
+        format!("sudo sampan compose -p {}", shell_word(project))
+    };
+    format!(
+        "cd {} && {compose} pull && {compose} up",
+        shell_word(directory)
+    )
+}
+
+/// Gives a container the image with this digest. `namespace` is that of its app.
+pub fn for_image(image: &UsedImage, digest: &str, namespace: &Value) -> String {
+    if image.app.kind == AppKind::ComposeProject {
+        return for_project(namespace);
+    }
+    let kind = image.workload.split('/').next().unwrap_or_default();
+    let workload = format!(
+        "{} -n {}",
+        shell_word(&image.workload.to_lowercase()),
+        shell_word(&image.app.namespace)
+    );
+    if image.is_always_pulled && ["Deployment", "StatefulSet", "DaemonSet"].contains(&kind) {
+        return format!("sudo sampan kubectl rollout restart {workload}");
+    }
+    // A restart would start the node's cached image again.
+    let assignment = shell_word(&format!("{}={}@{digest}", image.container, image.name));
+    format!("sudo sampan kubectl set image {workload} {assignment}   # pins it")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::inventory::tests::{chart, project};
+
+    #[test]
+    fn a_project_is_named_unless_its_directory_names_it() {
+        let mut namespace = project("app:1").namespaces.remove(0);
+        assert_eq!(
+            for_project(&namespace),
+            "cd /srv/notes && sudo sampan compose pull && sudo sampan compose up"
+        );
+        namespace["metadata"]["annotations"][keys::COMPOSE_DIRECTORY] = json!("/srv/my $(apps)");
+        assert_eq!(
+            for_project(&namespace),
+            "cd '/srv/my $(apps)' && sudo sampan compose -p notes pull && sudo sampan compose -p notes up"
+        );
+    }
+
+    #[test]
+    fn a_restart_is_offered_only_if_it_pulls() {
+        let mut image = chart("app:1", "app@sha256:a").images().remove(0);
+        let command = for_image(&image, "sha256:b", &Value::Null);
+        assert!(command.starts_with("sudo sampan kubectl set image deployment/web -n home "));
+        assert!(command.contains("main=app:1@sha256:b"), "{command}");
+
+        image.is_always_pulled = true;
+        assert_eq!(
+            for_image(&image, "sha256:b", &Value::Null),
+            "sudo sampan kubectl rollout restart deployment/web -n home"
+        );
+    }
+}

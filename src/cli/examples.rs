@@ -76,6 +76,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("notify test", &["sudo sampan notify test ntfy"]),
     ("notify remove", &["sudo sampan notify remove ntfy"]),
     ("notify log-lines", &["sudo sampan notify log-lines on"]),
+    ("notify updates", &["sudo sampan notify updates on"]),
     ("token", &[
         "sudo sampan token create --print-join-command",
         "sudo sampan token list",

@@ -12,7 +12,7 @@ use sampan_notify::kinds::{KINDS, Kind};
 use sampan_notify::target::{
     self, MAX_TARGETS, MAX_URL_BYTES, NAMESPACE, SECRET, Target, TargetError,
 };
-use sampan_notify::{excerpt, state};
+use sampan_notify::{excerpt, state, weekly};
 use sampan_types::keys;
 use serde_json::json;
 
@@ -28,6 +28,9 @@ const NAME: &str = "name";
 const NO_TARGETS: &str = "there is no target; add one with `sampan notify add KIND URL`";
 const LOG_LINES_ON: &str = "All targets get a failed app's last log lines, which can hold private data. `sampan notify log-lines off` ends that.";
 const LOG_LINES_OFF: &str = "Messages have no log lines. If you trust your targets, `sampan notify log-lines on` adds them.";
+const UPDATES_ON: &str = "Once a week, the nodes ask their registries for newer images, and the targets get a message if there are any. Nothing is updated.";
+const UPDATES_OFF: &str =
+    "No registry is asked for newer images unless you run `sudo sampan app updates`.";
 
 actions! {
     enum Action {
@@ -36,6 +39,7 @@ actions! {
         Test = "test",
         Remove = "remove",
         LogLines = "log-lines",
+        Updates = "updates",
     }
 }
 
@@ -63,17 +67,20 @@ pub(crate) fn cli() -> Command {
         .arg(name.clone().help("The target [default: all]"));
     let remove =
         subcommand(Action::Remove, "Remove a target").arg(name.required(true).help("The target"));
+    let switch = Arg::new(SWITCH)
+        .value_name("SWITCH")
+        .value_parser(["on", "off"])
+        .required(true);
+    let updates = subcommand(Action::Updates, "Send a weekly message about newer images").arg(
+        switch
+            .clone()
+            .help("Whether the nodes ask their registries once a week"),
+    );
     let log_lines = subcommand(
         Action::LogLines,
         "Add a failed app's last log lines to its message",
     )
-    .arg(
-        Arg::new(SWITCH)
-            .value_name("SWITCH")
-            .value_parser(["on", "off"])
-            .required(true)
-            .help("Whether messages include log lines; applies to all targets"),
-    );
+    .arg(switch.help("Whether messages include log lines; applies to all targets"));
     Command::new("notify")
         .about("Send the cluster's problems to a phone, a chat or a mailbox")
         .subcommand_required(true)
@@ -86,6 +93,7 @@ pub(crate) fn cli() -> Command {
         .subcommand(test)
         .subcommand(remove)
         .subcommand(log_lines)
+        .subcommand(updates)
 }
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
@@ -113,11 +121,17 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
                 .await
             })
         }
-        Action::LogLines => with_targets(&settings()?, async |client, secret| {
+        Action::LogLines | Action::Updates => with_targets(&settings()?, async |client, secret| {
             let is_on = matches
                 .get_one::<String>(SWITCH)
                 .is_some_and(|switch| switch == "on");
-            set_log_lines(client, secret, is_on).await
+            let (key, on, off) = match action {
+                Action::Updates => (weekly::ANNOTATION, UPDATES_ON, UPDATES_OFF),
+                _ => (keys::LOG_LINES, LOG_LINES_ON, LOG_LINES_OFF),
+            };
+            set_switch(client, secret, key, is_on).await?;
+            print::say(if is_on { on } else { off });
+            Ok(())
         }),
         Action::Remove => with_targets(&settings()?, async |client, secret| {
             remove(client, secret, name().unwrap_or_default()).await
@@ -195,12 +209,16 @@ async fn add(client: &Client, mut secret: Secret, new: &Target) -> anyhow::Resul
     Ok(())
 }
 
-async fn set_log_lines(client: &Client, mut secret: Secret, is_on: bool) -> anyhow::Result<()> {
+async fn set_switch(
+    client: &Client,
+    mut secret: Secret,
+    key: &str,
+    is_on: bool,
+) -> anyhow::Result<()> {
     anyhow::ensure!(secret.metadata.name.is_some(), NO_TARGETS);
     let annotations = secret.metadata.annotations.get_or_insert_default();
-    annotations.insert(keys::LOG_LINES.to_owned(), is_on.to_string());
+    annotations.insert(key.to_owned(), is_on.to_string());
     client.update(&secret).await?;
-    print::say(if is_on { LOG_LINES_ON } else { LOG_LINES_OFF });
     Ok(())
 }
 

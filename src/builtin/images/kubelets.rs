@@ -9,10 +9,13 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_api::Status;
 use sampan_apiserver::streams::Relay;
 use sampan_client::Error;
+use sampan_kubelet::images::lookup::{LOOKUP_PATH, LOOKUP_TIMEOUT, LookupRequest, LookupResponse};
 use sampan_kubelet::images::protocol::{self, BLOBS_PATH, CachedImage};
 use sampan_net::Body;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+use crate::update_check::LookupTransport;
 
 #[derive(Clone)]
 pub struct Kubelets {
@@ -72,6 +75,14 @@ impl Kubelets {
         tokio::time::timeout(timeout, response)
             .await
             .map_err(|_| Status::internal(format!("node {node} did not respond in time")))?
+    }
+}
+
+impl LookupTransport for Kubelets {
+    async fn look_up(&self, node: &str, request: &LookupRequest) -> Result<LookupResponse, Error> {
+        let timeout = LOOKUP_TIMEOUT + Duration::from_secs(10);
+        self.call(node, LOOKUP_PATH, Some(serde_json::json!(request)), timeout)
+            .await
     }
 }
 

@@ -5,10 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use sampan_apiserver::auth::ObjectSource;
+use sampan_client::Client;
 use sampan_cluster::ha::store::MemberStore;
 use sampan_diagnose::problems::{CLUSTER_RULES, KUBE_SYSTEM_RULES, NODE_LEASE_RULES};
+use sampan_images::kubelets::Kubelets;
+use sampan_images::update_check::{self, CheckOptions};
 use sampan_notify::metric::ProblemGauge;
 use sampan_notify::quorum::{self, LocalServer, Peer};
+use sampan_notify::weekly::UpdateChecker;
 use sampan_store::Role as ServerRole;
 use sampan_util::{Shutdown, task};
 use tokio::sync::watch;
@@ -21,6 +25,8 @@ const STATE: &[&str] = &[
     "get - configmaps,endpoints",
     "list certificates.k8s.io certificatesigningrequests",
     "get,create,update notify.sampan.io notificationstates",
+    "create,patch apiextensions.k8s.io customresourcedefinitions updatechecks.images.sampan.io",
+    "get,create,update images.sampan.io updatechecks",
 ];
 const TARGETS: &[&str] = &[
     "list,watch - secrets sampan-notify",
@@ -61,13 +67,30 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
     let gauge = Arc::<ProblemGauge>::default();
     let exported = Arc::clone(&gauge);
     let domain = context.host.settings.cluster_domain.clone();
+    let check = update_checker(client.clone(), context.host.plane.images.kubelets.clone());
     let run = move |stop| {
         let (source, gauge) = (Arc::clone(&source), Arc::clone(&gauge));
-        sampan_notify::controller::run(client.clone(), domain.clone(), source, gauge, stop).map(Ok)
+        let (client, check) = (client.clone(), Arc::clone(&check));
+        sampan_notify::controller::run(client, domain.clone(), source, gauge, check, stop).map(Ok)
     };
     Ok(Some(
         Instance::new(run).with_metrics(move |out| exported.render(out)),
     ))
+}
+
+fn update_checker(client: Client, kubelets: Kubelets) -> UpdateChecker {
+    Arc::new(move || {
+        let (client, kubelets) = (client.clone(), kubelets.clone());
+        Box::pin(async move {
+            let report = update_check::check(&client, &kubelets, &CheckOptions::default()).await?;
+            report.store(&client).await?;
+            Ok(report
+                .results
+                .into_iter()
+                .map(|(_, result)| result)
+                .collect())
+        })
+    })
 }
 
 /// This is no component, because those start only once there is a quorum.

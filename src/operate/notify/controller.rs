@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
+use parking_lot::Mutex;
 use sampan_client::{Client, Informers, ListParams, Lister};
 use sampan_diagnose::Source;
+use sampan_diagnose::problems::Problem;
 use sampan_util::Shutdown;
 use sampan_util::clock::JumpMeter;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -15,6 +17,7 @@ use crate::delivery::Delivery;
 use crate::ledger::Ledger;
 use crate::metric::ProblemGauge;
 use crate::target::{self, NAMESPACE, SECRET};
+use crate::weekly::{self, UpdateChecker};
 use crate::{POLL, excerpt, now, state};
 
 /// A new leader waits until nodes and servers have reported to it.
@@ -27,6 +30,7 @@ pub async fn run(
     domain: String,
     source: Arc<Source>,
     gauge: Arc<ProblemGauge>,
+    check_updates: UpdateChecker,
     stop: Shutdown,
 ) {
     let informers = Informers::new(client.clone(), stop.clone());
@@ -40,15 +44,21 @@ pub async fn run(
         }
     });
 
+    let updates = Mutex::new(None);
+    let weekly = async {
+        sleep(SETTLE).await;
+        weekly::run(&client, &secrets, &check_updates, &updates).await;
+    };
     let notify = async {
         // The wait also ends at shutdown.
         while !stop.is_triggered() {
             secrets.wait_until(|all| secret(all).is_some()).await;
-            notify(&client, &domain, &source, &secrets).await;
+            notify(&client, &domain, &source, &secrets, &updates).await;
         }
     };
     tokio::select! {
         () = notify => {}
+        () = weekly => {}
         () = gauge.refresh_on_scrapes(&source) => {}
         () = crate::http_check::run(&client, &source) => {}
         () = stop.wait() => {}
@@ -62,8 +72,14 @@ fn secret(secrets: &Lister<Secret>) -> Option<Arc<Secret>> {
     secret.filter(|secret| secret.data.iter().flatten().next().is_some())
 }
 
-/// Runs until the last target is removed.
-async fn notify(client: &Client, domain: &str, source: &Source, secrets: &Lister<Secret>) {
+/// Runs until the last target is removed. `updates` has the weekly message once that is due.
+async fn notify(
+    client: &Client,
+    domain: &str,
+    source: &Source,
+    secrets: &Lister<Secret>,
+    updates: &Mutex<Option<Problem>>,
+) {
     let mut jumps = JumpMeter::start();
     sleep(SETTLE).await;
     let mut ledger = loop {
@@ -105,7 +121,9 @@ async fn notify(client: &Client, domain: &str, source: &Source, secrets: &Lister
                 ledger.follow_jump(seconds, now());
             }
             ledger.observe(&problems, &recipients, now());
-            for event in crate::returns::recent(client).await {
+            let mut events = crate::returns::recent(client).await;
+            events.extend(updates.lock().take());
+            for event in events {
                 ledger.announce_once(&event, &recipients, now());
             }
         }

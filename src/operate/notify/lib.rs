@@ -4,6 +4,7 @@
 //! outbox, and [`state`] stores it in the cluster. `delivery` takes the outbox to each [`target`], as a `message` in the
 //! format of one of the [`kinds`]. Without a leader, [`quorum`] reports that instead. [`metric`] counts the problems.
 //! [`cluster`] reads the names that a message has, and `route` finds a target that runs in the cluster.
+//! [`weekly`] adds the message about newer images.
 
 pub mod cluster;
 pub mod controller;
@@ -22,6 +23,7 @@ mod returns;
 mod route;
 pub mod state;
 pub mod target;
+pub mod weekly;
 
 use std::time::Duration;
 

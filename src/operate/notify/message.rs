@@ -108,6 +108,7 @@ fn headline(notice: &Notice) -> String {
     let label = match (notice.resolved_at, notice.outcome) {
         (Some(_), None | Some(Outcome::Works)) => "Resolved",
         (Some(_), Some(Outcome::Stopped | Outcome::Removed)) => "Closed",
+        (None, _) if problem.key.starts_with(crate::weekly::KEY_PREFIX) => "Updates",
         (None, _) if problem.critical => "Critical",
         (None, _) => "Warning",
     };

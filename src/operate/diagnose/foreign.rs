@@ -31,6 +31,7 @@ pub(crate) enum Origin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sign {
     Forbidden,
+    ImageNotFound,
     WrongArchitecture,
     PrivilegedPort,
     PermissionDenied,
@@ -94,7 +95,7 @@ const TEXTS: &[(Origin, &[&str], Sign, &str)] = {
     (ImagePull, &["toomanyrequests", "429 too many"], Sign::Other, "the registry limits the rate of pulls"),
     (ImagePull, &["repository does not exist"], Sign::Other, "it does not exist, or the registry wants a pull secret"),
     (ImagePull, &["unauthorized", "authorization failed", "no basic auth", "403 forbidden", "denied"], Sign::Other, "the registry wants credentials from a valid pull secret"),
-    (ImagePull, &["not found", "manifest unknown"], Sign::Other, "it was not found in the registry"),
+    (ImagePull, &["not found", "manifest unknown"], Sign::ImageNotFound, "it was not found in the registry"),
     (ImagePull, &["http response to https", "not look like a tls handshake"], Sign::Other, "the registry speaks plain HTTP, which registries.yaml must allow; if it does, the image or its tag is missing"),
     (ImagePull, &["x509", "tls:"], Sign::Other, "the registry's TLS is missing or not trusted"),
     (ImagePull, &["no such host", "server misbehaving", "failure in name resolution", "lookup *:53"], Sign::Other, "the node cannot reach the registry, whose name does not resolve there (`sampan image import` needs none)"),

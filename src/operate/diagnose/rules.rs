@@ -25,6 +25,7 @@ mod ingress;
 mod listening;
 mod load_balancer;
 mod logs;
+mod lost_digest;
 mod lost_writes;
 mod maintenance;
 mod mounts;

@@ -68,6 +68,14 @@ pub enum CommandError {
         "node {node} lacks the image {image}, and the pull policy is never; see `sampan image import`"
     )]
     ImageAbsent { image: String, node: String },
+    #[error(
+        "the registry no longer has the recorded version of {image} ({digest}), and node {node} lacks it. `sampan compose pull` takes the tag's present image, which may be an update; then run `up` again"
+    )]
+    VersionGone {
+        image: String,
+        digest: String,
+        node: String,
+    },
     #[error("cannot pull {image} on node {node}: {message}")]
     Pull {
         image: String,

@@ -170,18 +170,23 @@ impl Session {
         let Some(digest) = recorded else {
             return Ok(None);
         };
-        Ok(
-            match self
-                .request_image(node, &format!("{name}@{digest}"), policy, false)
-                .await?
-            {
-                PullResponse::Ready { image, .. } => Some(ImageDetails {
-                    digest: Some(digest.to_owned()),
-                    ..*image
-                }),
-                _ => None,
-            },
-        )
+        let pinned = format!("{name}@{digest}");
+        match self.request_image(node, &pinned, policy, false).await {
+            Ok(PullResponse::Ready { image, .. }) => Ok(Some(ImageDetails {
+                digest: Some(digest.to_owned()),
+                ..*image
+            })),
+            Ok(_) => Ok(None),
+            // containerd's words for a 404.
+            Err(CommandError::Pull { message, node, .. }) if message.contains(": not found") => {
+                Err(CommandError::VersionGone {
+                    image: name.to_owned(),
+                    digest: digest.to_owned(),
+                    node,
+                })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Gives a pulled image the `recorded` digest if that stands for the same ID. A registry renews an index whenever another

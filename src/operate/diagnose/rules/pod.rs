@@ -75,6 +75,7 @@ pub(super) const ALIVE: &[Rule] = &[
     (Layer::Node, sandbox),
     (Layer::Config, container::configuration),
     (Layer::Image, super::update::older_than_data),
+    (Layer::Image, super::lost_digest::of_pod),
     (Layer::Image, container::image),
     (Layer::Container, container::cannot_start),
     (Layer::Container, container::out_of_memory),

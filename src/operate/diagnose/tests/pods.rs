@@ -161,6 +161,39 @@ async fn an_unreachable_registry_suggests_an_import() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_recorded_digest_that_has_left_its_registry_needs_a_pull() {
+    use sampan_types::keys;
+
+    for (recorded, error, expected) in [
+        ("app:1", "not found", "a pull takes the tag's present image"),
+        (
+            "app:1",
+            "dial tcp: i/o timeout",
+            "cannot reach the registry",
+        ),
+        // The owner has written this digest, so no pull replaces it.
+        ("other:1", "not found", "was not found in the registry"),
+    ] {
+        let annotations = json!({keys::COMPOSE_IMAGES: format!("{recorded}=sha256:a")});
+        let pod = json!({
+            "metadata": {"labels": {keys::COMPOSE_PROJECT: "shop"}},
+            "spec": {"containers": [{"name": "main", "image": "app:1@sha256:a"}]},
+        });
+        let waiting = json!({"reason": "ErrImagePull", "message": error});
+        creating(World::healthy())
+            .with(
+                Kind::Namespace,
+                "shop",
+                json!({"metadata": {"annotations": annotations}}),
+            )
+            .with(Kind::Pod, "web", pod)
+            .container(json!({"state": {"waiting": waiting}}))
+            .expect("pod/web", Layer::Image, expected)
+            .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_container_that_ended_with_its_machine_is_no_cause() {
     for (code, reason) in [(255, "Unknown"), (143, "Error"), (0, "Completed")] {
         let conditions = json!([{"type": "PodReadyToStartContainers", "status": "False"}]);

@@ -36,6 +36,7 @@ mod apps {
     pub mod quota;
     pub mod rolling;
     pub mod two_nodes;
+    pub mod updates;
     pub mod workloads;
 }
 

@@ -4,6 +4,7 @@ pub mod api;
 pub mod browser;
 pub mod clock;
 pub mod cluster;
+pub mod distribution;
 pub mod etcd;
 pub mod http;
 pub mod image;

@@ -115,6 +115,12 @@ fn only_a_pull_updates_the_app(host: &Host) {
     );
     assert_eq!(host.run("notes", "cat config/versions"), "first\nfirst");
 
+    // A registry may have a stranger's image under the name of one that Docker has built.
+    assert_has(
+        &host.run("notes", "sampan app updates"),
+        &["notes-worker: imported"],
+    );
+
     host.run("notes", "sampan compose pull app; sampan compose up");
     assert_eq!(
         exec(host, "app", "echo $VERSION; cat /data/note"),

@@ -1,5 +1,6 @@
 //! `sampan app list`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -9,6 +10,8 @@ use sampan_client::{HttpsTransport, ListParams};
 use sampan_dashboard::links;
 use sampan_diagnose::apps::{App as WorkloadState, AppState};
 use sampan_diagnose::{Kind, Source};
+use sampan_types::app::App;
+use sampan_updates::WaitingUpdate;
 use sampan_util::text::one_line;
 use sampan_volumes_backup_commands::{AppContents, Operator};
 use sampan_volumes_backup_core::Volume;
@@ -19,8 +22,7 @@ use serde_json::{Value, json};
 use crate::backup::{relative, size};
 use crate::print;
 
-/// Of 100 columns; the rest is for a waiting update.
-const MAX_WIDTH: usize = 92;
+const MAX_WIDTH: usize = 100;
 const GAP: usize = 2;
 const HEADER: [&str; 7] = [
     "NAME",
@@ -46,12 +48,15 @@ struct Facts {
     services: Vec<Value>,
     routes: Vec<Value>,
     pod_metrics: Vec<Value>,
+    updates: BTreeMap<App, WaitingUpdate>,
 }
 
 /// One app.
 pub(super) struct Row<'a> {
     contents: &'a AppContents,
     state: String,
+    /// The images for which the last check has found an update.
+    waiting_updates: Vec<String>,
     /// The best first.
     addresses: Vec<String>,
     memory_bytes: Option<u64>,
@@ -78,7 +83,15 @@ pub(super) async fn rows<'a>(
     let pod_metrics = pod_metrics(&transport, namespace).await;
     let source = Source::over(transport, "", None, DIAGNOSIS_TIMEOUT);
     let problems = source.overview(namespace).await.list;
+    let updates = sampan_updates::waiting(operator.client()).await;
+    let updates = updates.unwrap_or_else(|error| {
+        print::warn(format_args!(
+            "sampan: warning: cannot tell which apps have an update: {error}"
+        ));
+        BTreeMap::new()
+    });
     let facts = Facts {
+        updates,
         states: problems.is_complete.then_some(problems.apps),
         volumes: operator.volumes().await?,
         pods: list("Pod").await?,
@@ -127,8 +140,11 @@ impl<'a> Row<'a> {
             Some((_, Frequency::Never)) => None,
             found => Some(found.and_then(|(volume, _)| volume.status().last_success)),
         });
+        let update = facts.updates.get(&contents.app);
         Self {
             contents,
+            waiting_updates: update
+                .map_or_else(Vec::new, |update| Vec::from_iter(update.images.clone())),
             state: facts
                 .states
                 .as_ref()
@@ -164,6 +180,7 @@ impl<'a> Row<'a> {
         json!({
             "name": app.title(), "namespace": app.namespace, "workloads": workloads, "volumes": Value::from_iter(claims),
             "lastBackup": self.backups.iter().min(), "state": self.state, "addresses": self.addresses,
+            "waitingUpdates": self.waiting_updates,
             "memoryBytes": self.memory_bytes, "diskBytes": self.disk_bytes().filter(|_| !self.volume_bytes.contains(&None)),
         })
     }
@@ -184,9 +201,13 @@ impl<'a> Row<'a> {
         };
         let memory = self.memory_bytes.map_or_else(|| "-".to_owned(), size);
         let volumes = cell(self.contents.claims.values().cloned());
+        let mut state = self.state.clone();
+        if !self.waiting_updates.is_empty() {
+            state.push_str(", update");
+        }
         [
             name,
-            self.state.clone(),
+            state,
             cell(addresses.iter().cloned()),
             memory,
             disk,
@@ -400,7 +421,7 @@ mod tests {
         let long = long.as_str();
         let widest = [
             long,
-            "degraded",
+            "degraded, update",
             long,
             "1023.9 MiB",
             ">1023.9 GiB",

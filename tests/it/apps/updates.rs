@@ -241,6 +241,11 @@ fn a_new_image_is_listed_and_not_downloaded(machine: &Machine, registry: &Distri
         assert!(!line.contains("/blobs/"), "{line}");
     }
 
+    assert_eq!(
+        machine.run("sampan app list").matches(", update").count(),
+        3
+    );
+
     let one: Value =
         serde_json::from_str(&machine.run("sampan app updates notes -o json")).unwrap();
     assert_eq!(one.as_array().unwrap().len(), 2);
@@ -296,6 +301,10 @@ fn the_printed_commands_apply_the_updates(machine: &Machine, report: &str) {
     assert_has(&applied, &["already has a newer image"]);
     machine.wait_for_rollouts();
     assert_eq!(machine.versions(), "2 2 2");
+    assert_eq!(
+        machine.run("sampan app list").matches(", update").count(),
+        0
+    );
     assert_has(
         &machine.run("sampan app updates"),
         &["2 other images are up to date."],

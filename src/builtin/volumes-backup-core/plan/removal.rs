@@ -5,6 +5,20 @@
 mod disposal;
 mod installers;
 mod references;
+/// Whether `object` is a NetworkPolicy that may select the Pods of `workload`. Expressions count as a match.
+fn protects(object: &SavedObject, workload: &SavedObject) -> bool {
+    let template = match workload.saved.text("kind") {
+        "Pod" => &workload.saved,
+        "CronJob" => workload.saved.at("spec.jobTemplate.spec.template"),
+        _ => workload.saved.at("spec.template"),
+    };
+    let selector = object.saved.at("spec.podSelector.matchLabels");
+    object.saved["kind"] == "NetworkPolicy"
+        && is_workload(workload)
+        && workload.saved.namespace() == object.saved.namespace()
+        && (selector.is_null() || has_labels(selector, template.at("metadata.labels")))
+}
+
 #[cfg(test)]
 mod tests;
 
@@ -361,7 +375,7 @@ impl StoredCluster {
                 let user = users.iter().find(|(user, references)| {
                     !is_workload(object)
                         && !gone.contains(uid(user))
-                        && references.include(&object.saved)
+                        && (references.include(&object.saved) || protects(object, user))
                 });
                 kept.extend(user.map(|(user, _)| (*object, format!("{} uses it", describe(user)))));
                 user.is_none()

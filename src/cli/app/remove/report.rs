@@ -84,6 +84,9 @@ pub(super) fn question(plan: &RemovalPlan, backs_up: bool, has_begun: bool) -> S
             "The volumes get NO backup, so their data is lost once it leaves the trash.".to_owned(),
         );
     }
+    if !trashed(plan).is_empty() {
+        lines.push("On a nearly full disk, the trash deletes volumes at once.".to_owned());
+    }
     lines.push("Continue?".to_owned());
     joined(&lines)
 }

@@ -10,7 +10,7 @@ fn object(kind: &str, name: &str, spec: Value) -> Value {
     let version = match kind {
         "Deployment" | "StatefulSet" => "apps/v1",
         "CustomResourceDefinition" => "apiextensions.k8s.io/v1",
-        "Ingress" | "HelmChart" | "ClusterRole" => "other.test/v1",
+        "Ingress" | "NetworkPolicy" | "HelmChart" | "ClusterRole" => "other.test/v1",
         _ => "v1",
     };
     let mut metadata = json!({"name": name, "uid": format!("{kind} {name}")});
@@ -243,4 +243,25 @@ fn only_a_removal_that_has_begun_on_these_very_objects_is_continued() {
     assert!(continues(&objects));
     objects[3]["metadata"]["uid"] = "created again".into();
     assert!(!continues(&objects[1..]));
+}
+
+#[test]
+fn a_policy_that_protects_another_app_stays() {
+    let policy = |name: &str, selector: Value| {
+        released(object(
+            "NetworkPolicy",
+            name,
+            json!({"podSelector": selector}),
+        ))
+    };
+    let objects = [
+        released(deployment("wiki", json!([]))),
+        deployment("other", json!([])),
+        policy("all", json!({})),
+        policy("own", json!({"matchLabels": {"app": "wiki"}})),
+    ];
+
+    let planned = plan(&objects, "wiki").unwrap();
+    assert!(deleted(&planned).contains("NetworkPolicy own"));
+    assert_eq!(Vec::from_iter(planned.kept.keys()), ["NetworkPolicy all"]);
 }

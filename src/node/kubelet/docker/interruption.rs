@@ -13,8 +13,6 @@ use crate::state::{ContainerRun, PodRuntime, RunState};
 pub const REPORT_INTERRUPTIONS: &str = "docker.sampan.io/report-interruptions";
 /// The exit code after SIGTERM.
 pub const INTERRUPTED: i32 = 128 + 15;
-/// Codes above this say already that a signal has ended the process, or that its end is unknown.
-const SIGNALLED: i32 = 128;
 
 /// Gives the runs that were interrupted since the observation `before` the exit code [`INTERRUPTED`].
 ///
@@ -32,7 +30,7 @@ pub(crate) fn mark(
             .map(|sandbox| &sandbox.id),
     );
     for run in &mut now.instances {
-        if run.state != RunState::Exited || run.exit_code > SIGNALLED {
+        if run.state != RunState::Exited {
             continue;
         }
         let is_interrupted = match before {
@@ -121,7 +119,10 @@ mod tests {
             ("failed", Some(&running), 1, 1),
             ("killed", Some(&running), 0, INTERRUPTED),
             ("killed", Some(&running), 1, INTERRUPTED),
-            ("killed", Some(&running), 137, 137),
+            ("killed", Some(&running), 137, INTERRUPTED),
+            ("out of memory", Some(&running), 137, 137),
+            ("died", Some(&running), 255, 255),
+            ("no sandbox after a power cut", None, 255, INTERRUPTED),
             ("no sandbox", Some(&running), 0, INTERRUPTED),
             ("finished, then no sandbox", Some(&ended), 0, 0),
             ("no sandbox after a boot", None, 0, INTERRUPTED),

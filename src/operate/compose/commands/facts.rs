@@ -218,9 +218,9 @@ fn servers(workloads: &[Value], pods: &[Value], now: i64) -> BTreeSet<String> {
             .into_iter()
             .find(|end| !end.is_null())
             .unwrap_or(&Value::Null);
-        let is_between_runs = !status.has("state.running")
-            || (is_short(end.time("startedAt"), end.time("finishedAt"))
-                && is_short(status.time("state.running.startedAt"), Some(now)));
+        let is_between_runs = is_short(end.time("startedAt"), end.time("finishedAt"))
+            && (!status.has("state.running")
+                || is_short(status.time("state.running.startedAt"), Some(now)));
         status.int("restartCount") >= 2 && end["exitCode"] == 0 && is_between_runs
     };
     let is_server = |workload: &&Value| {

@@ -234,10 +234,9 @@ impl<'a> Draft<'a> {
 
 /// Returns the policy by which a Job replaces a Pod that a reboot, a drain or a power cut has ended.
 fn ignore_interruptions() -> Value {
-    const KILLED: i32 = 128 + 9;
-    const UNKNOWN: i32 = 255;
+    // Not 137 or 255: a script that runs out of memory or dies ends so by itself, and would repeat its writes.
     json!({"rules": [
-        {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [KILLED, INTERRUPTED, UNKNOWN]}},
+        {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [INTERRUPTED]}},
         {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
     ]})
 }

@@ -78,7 +78,9 @@ pub(crate) fn is_restricting(key: &str, value: &str) -> bool {
         .iter()
         .any(|word| value.eq_ignore_ascii_case(word))
         && !name.contains("allow");
-    let is_inert = name == "server-snippets" && snippet::only_passes_headers(value);
+    // ingress-nginx ignores this key. F5's controller has one of the same name, and carries it out.
+    let is_inert =
+        key.strip_prefix(NGINX) == Some("server-snippets") && snippet::only_passes_headers(value);
     // However the name is misspelled, such a value refers to a Middleware or a TLSOption.
     (value.contains("@kubernetescrd") || RESTRICTING.iter().any(|word| name.contains(word)))
         && !HARMLESS.iter().any(|start| name.starts_with(start))

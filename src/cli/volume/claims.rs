@@ -78,7 +78,7 @@ fn deleted_claim(
         anyhow::bail!("{text:?} is the name of no claim or volume; see `sampan volume list`");
     };
     let directory = titles.project_directory(home).unwrap_or(&working_dir);
-    let claim = ObjectKey::new(home, &compose_claim(directory, text));
+    let claim = ObjectKey::new(home, compose_claim(directory, text));
     titles.add(claim.clone(), text);
     Ok(claim)
 }

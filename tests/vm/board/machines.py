@@ -105,12 +105,12 @@ class Board:
         self.qemu: subprocess.Popen[bytes] | None = None
         shell(f"cp --sparse=always {image}/disk disk")
 
-    def power_on(self, clock: str = "utc") -> None:
-        """Boots the board until sshd answers. `clock` is the time of its hardware clock, in qemu's notation."""
+    def power_on(self) -> None:
+        """Boots the board until sshd answers."""
         # The emulator reuses its translation of a library only where that is loaded at the same address.
         kernel_options = "console=ttyAMA0 loglevel=5 panic=-1 norandmaps cryptomgr.notests systemd.mask=getty.target systemd.mask=timers.target"
         command = f"""{self.model.emulator} -M virt -cpu {self.model.cpu} -m {self.model.memory_mib} -nodefaults -no-reboot -display none
-            -kernel {self.image}/kernel -initrd {self.image}/initrd -rtc base={clock} -device virtio-rng-device
+            -kernel {self.image}/kernel -initrd {self.image}/initrd -device virtio-rng-device
             -drive file=disk,format=raw,if=none,id=card -device virtio-blk-device,drive=card
             -netdev tap,id=lan,ifname=board,script=no,downscript=no -device virtio-net-device,netdev=lan
             -chardev file,id=console,path=console.log,append=on -serial chardev:console -append"""

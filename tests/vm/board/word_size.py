@@ -8,10 +8,6 @@ from machines import LAPTOP_ADDRESS, Board, attempt, say, shell, wait
 from steps import check_node, copy_image_script, install_from_laptop, page
 
 
-def import_image(board: Board) -> None:
-    board.run("packaging/web-image.sh busybox:1.36 | sudo sampan image import -")
-
-
 def join_amd64_server(board: Board, executable: Path, server_executable: Path) -> None:
     work = Path.cwd()
     options = f"server --disable-agent --data-dir={work}/server --write-kubeconfig={work}/amd64.yaml --node-ip={LAPTOP_ADDRESS}"
@@ -24,7 +20,7 @@ def join_amd64_server(board: Board, executable: Path, server_executable: Path) -
         install_from_laptop(executable, "agent", f"SAMPAN_URL=https://{LAPTOP_ADDRESS}:6443 SAMPAN_TOKEN={token}")
         check_node(board)
 
-        import_image(board)
+        board.run("packaging/web-image.sh busybox:1.36 >web.tar && sudo mv web.tar /var/lib/sampan/agent/images/")
         shell("kubectl run web --image=busybox:1.36 --port=8080 --expose && kubectl wait --for=condition=Ready --timeout=10m pod/web")
         # That takes the server's tunnel to the board, and the board's DNS and Service rules.
         fetch = "kubectl exec web -- wget -q -O - http://web.default.svc.cluster.local:8080"
@@ -36,11 +32,10 @@ def join_amd64_server(board: Board, executable: Path, server_executable: Path) -
 
 
 def run_app_in_2040(board: Board, executable: Path) -> None:
-    board.run("sync")
-    board.cut_power()
-    board.power_on(clock="2040-01-01T00:00:00")
+    # A 32-bit kernel would not take this date from a hardware clock.
+    board.run("sudo date -s 2040-06-01")
     install_from_laptop(executable)
-    import_image(board)
+    board.run("packaging/web-image.sh busybox:1.36 | sudo sampan image import -")
 
     service = {"image": "busybox:1.36", "command": "httpd -f -h /data -p 8080", "ports": ["8080:8080"], "volumes": ["./data:/data"]}
     board.run("mkdir -p films/data && cd films && cat >compose.yaml", json.dumps({"services": {"web": service}}))
@@ -50,11 +45,11 @@ def run_app_in_2040(board: Board, executable: Path) -> None:
     os.environ["KUBECONFIG"] = str(Path("2040.yaml").resolve())
     shell("ssh pi@pi1 sudo sampan kubeconfig >$KUBECONFIG")
     # For the laptop, the board's certificates are not yet valid.
-    shell("kubectl config set-cluster sampan-pi1 --insecure-skip-tls-verify")
-    pod = json.loads(shell("kubectl -n films get pods -o json"))["items"][0]
+    kubectl = "kubectl --insecure-skip-tls-verify -n films"
+    pod = json.loads(shell(f"{kubectl} get pods -o json"))["items"][0]
     assert pod["metadata"]["creationTimestamp"].startswith("2040-"), pod
     assert pod["status"]["containerStatuses"][0]["state"]["running"]["startedAt"].startswith("2040-"), pod
-    assert shell(f"kubectl -n films exec {pod['metadata']['name']} -- stat -c %s /data/large") == f"{5 << 30}\n"
+    assert shell(f"{kubectl} exec {pod['metadata']['name']} -- stat -c %s /data/large") == f"{5 << 30}\n"
 
 
 def run(board: Board, executable: Path, server_executable: Path) -> None:

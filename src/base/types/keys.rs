@@ -46,6 +46,9 @@ pub const COMPOSE_DIRECTORY: &str = "compose.sampan.io/directory";
 pub const COMPOSE_DOCKER_FINGERPRINT: &str = "compose.sampan.io/docker-fingerprint";
 /// On the claim of an external volume, which `down -v` keeps even without the file.
 pub const COMPOSE_EXTERNAL: &str = "compose.sampan.io/external";
+/// The label of the objects in `kube-system` that record a project's own files. Its value is the project's namespace.
+pub const COMPOSE_FILES_OF: &str = "compose.sampan.io/files-of";
+pub const COMPOSE_FILES_SECRET_TYPE: &str = "compose.sampan.io/files";
 pub const COMPOSE_FORMAT: &str = "compose.sampan.io/format";
 pub const COMPOSE_HOME_NODE: &str = "compose.sampan.io/home-node";
 /// The values of `--host`, one on each line.
@@ -189,6 +192,10 @@ pub const PATH_HOLD_PREFIX: &str = "path-hold.sampan.io/";
 pub const READ_WRITE_MANY: &str = "sampan.io/read-write-many";
 /// On a PersistentVolume after `sampan restore --from`, until its data is there: the time to restore, `latest` or `in-use`.
 pub const RECOVER: &str = "sampan.io/recover";
+/// On a Job that the move of an app without volumes has suspended, and has to resume.
+pub const SUSPENDED_BY_MOVE: &str = "sampan.io/suspended-by-move";
+/// On a static PersistentVolume that a move has created again: the UID by which its snapshots know it.
+pub const ORIGINAL_UID: &str = "sampan.io/original-uid";
 /// Keeps a ReplicatedVolume while a PersistentVolume refers to it, and until its nodes have deleted their copies.
 pub const REPLICAS_FINALIZER: &str = "sampan.io/replicas";
 pub const REPLICATED_PROVISIONER: &str = "sampan.io/replicated";

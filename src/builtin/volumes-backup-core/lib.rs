@@ -13,6 +13,7 @@ pub mod listing;
 pub mod outage;
 pub mod overlap;
 pub mod plan;
+pub mod project_files;
 pub mod schedule;
 pub mod snapshot;
 pub mod stored;
@@ -96,6 +97,13 @@ impl Volume {
     /// The name of its ReplicatedVolume. Its node is then the primary.
     pub fn replicated(&self) -> Option<&str> {
         replicated::name_in(&self.object)
+    }
+
+    /// The UID of its first PersistentVolume. The snapshots of a static volume have it, since its name may be used again.
+    pub fn original_uid(&self) -> &str {
+        let metadata = &self.object.metadata;
+        let moved = annotation(metadata, keys::ORIGINAL_UID);
+        moved.or(metadata.uid.as_deref()).unwrap_or_default()
     }
 
     pub fn status(&self) -> Status {

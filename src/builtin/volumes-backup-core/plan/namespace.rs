@@ -53,7 +53,9 @@ impl SavedNamespace {
     pub fn may_hold(name: &str, key: &str) -> bool {
         match Vec::from_iter(key.split('/'))[..] {
             ["", "registry", _, _, _] => true,
-            ["", "registry", _, _, namespace, _] => namespace == name,
+            ["", "registry", _, _, namespace, object] => {
+                namespace == name || is_file_record(name, namespace, object)
+            }
             _ => false,
         }
     }
@@ -71,7 +73,7 @@ impl SavedNamespace {
         let selecting = BTreeSet::from_iter(selecting.map(|one| one.name().to_owned()));
         objects.retain(|one| {
             let belongs = match &one.target.namespace {
-                Some(namespace) => namespace == name,
+                Some(namespace) => namespace == name || is_file_record(name, namespace, one.name()),
                 None if one.phase == Phase::Namespace => one.name() == name,
                 None => {
                     text(&one.saved, RELEASE_NAMESPACE) == name || one.is_static_volume_of(name)
@@ -83,7 +85,7 @@ impl SavedNamespace {
 
         let has_content = objects
             .iter()
-            .any(|one| one.target.namespace.is_some() && !one.is_default_account());
+            .any(|one| one.target.namespace.as_deref() == Some(name) && !one.is_default_account());
         (has_content && objects.first()?.phase == Phase::Namespace).then(|| Self {
             name: name.to_owned(),
             objects,
@@ -229,6 +231,12 @@ impl SavedObject {
         }
         object
     }
+}
+
+/// Whether the object is a part of the record of a Compose project's own files.
+fn is_file_record(project: &str, namespace: &str, name: &str) -> bool {
+    namespace == sampan_volumes::SYSTEM_NAMESPACE
+        && crate::project_files::is_record_of(project, name)
 }
 
 fn is_token(object: &Value) -> bool {

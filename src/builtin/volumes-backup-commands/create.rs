@@ -127,6 +127,7 @@ impl Operator {
                 volume: spec.volume_name.unwrap_or_default(),
                 namespace: key.namespace.clone(),
                 claim: key.name.clone(),
+                keeps_path: false,
             },
             class: self
                 .class(&spec.storage_class_name.unwrap_or_default(), &origin)

@@ -597,5 +597,6 @@ fn destination(volume: &Volume) -> Destination {
         volume: volume.name.clone(),
         namespace: volume.claim.namespace.clone(),
         claim: volume.claim.name.clone(),
+        keeps_path: false,
     }
 }

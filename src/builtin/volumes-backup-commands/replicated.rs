@@ -114,6 +114,7 @@ impl Operator {
             volume: volume.name().to_owned(),
             namespace: claim.namespace.clone(),
             claim: claim.name.clone(),
+            keeps_path: false,
         };
         let damage = self.fetch(node, &destination, source).await?;
         // Whatever was fetched is all of the new volume.

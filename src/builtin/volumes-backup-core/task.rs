@@ -1,6 +1,7 @@
 //! A node's tasks and reports. Both are annotations of its Node, the only object that it may write.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Node;
@@ -10,6 +11,7 @@ use sampan_client::{Client, Error, Patch, optional};
 use sampan_types::backup::NewerSnapshot;
 use sampan_types::inventory::DirectoryPosition;
 use sampan_types::keys::{VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
+use sampan_util::text::one_line;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -36,6 +38,102 @@ pub struct Destination {
     pub volume: String,
     pub namespace: String,
     pub claim: String,
+    /// It is a static volume of another node, and gets the same path on this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_path: bool,
+}
+
+/// A volume that is about to move to a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ArrivingVolume {
+    pub destination: Destination,
+    /// The space that it needs.
+    pub bytes: u64,
+    /// The directory is the same on both nodes, or an interrupted move has begun to fill it.
+    pub may_have_files: bool,
+}
+
+/// The first few of a list of paths, because a report has to fit into an annotation.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SomePaths {
+    pub count: usize,
+    pub first: Vec<PathBuf>,
+}
+
+impl SomePaths {
+    const MAX_NAMED: usize = 8;
+
+    pub fn of(mut paths: Vec<PathBuf>) -> Self {
+        let count = paths.len();
+        paths.truncate(Self::MAX_NAMED);
+        Self {
+            count,
+            first: paths,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+impl fmt::Display for SomePaths {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = self
+            .first
+            .iter()
+            .map(|path| one_line(&path.to_string_lossy()));
+        out.write_str(&Vec::from_iter(names).join(", "))?;
+        match self.count.saturating_sub(self.first.len()) {
+            0 => Ok(()),
+            others => write!(out, " and {others} more"),
+        }
+    }
+}
+
+/// What a node has done with a project's own files.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct FileReport {
+    pub written: SomePaths,
+    /// The paths at which the node has something else than the record.
+    pub conflicts: SomePaths,
+    /// The recorded paths that a comparison has not found.
+    pub missing: SomePaths,
+    /// Some files lie in a volume that waits for its snapshot.
+    pub awaits_volumes: bool,
+}
+
+impl FileReport {
+    /// The sentences for the owner after [`Action::RestoreFiles`]; none if no file was missing.
+    pub fn describe_restore(&self, node: &str) -> Vec<String> {
+        let Self {
+            written,
+            conflicts,
+            awaits_volumes,
+            ..
+        } = self;
+        let sentences = [
+            (
+                !written.is_empty(),
+                format!("Restored the missing files on node {node}: {written}."),
+            ),
+            (
+                !conflicts.is_empty(),
+                format!(
+                    "NOT restored on node {node}, because a link or directory is in the way: {conflicts}."
+                ),
+            ),
+            (
+                *awaits_volumes,
+                format!("Some files on node {node} wait for the volume that holds them."),
+            ),
+        ];
+        let applying = sentences.into_iter().filter(|(applies, _)| *applies);
+        applying.map(|(_, sentence)| sentence).collect()
+    }
 }
 
 /// How much of a snapshot is restored; by default all or nothing.
@@ -180,6 +278,21 @@ pub enum Action {
         volume: String,
         path: PathBuf,
     },
+    /// Writes the missing files of a project's record, except inside the `unrestored` volumes.
+    RestoreFiles {
+        record: String,
+        unrestored: Vec<PathBuf>,
+    },
+    /// Reports the files of a project that differ from its record, apart from those at or below the `ignored` paths.
+    CompareFiles {
+        record: String,
+        ignored: Vec<PathBuf>,
+    },
+    /// Reports why the node cannot take these volumes, or lacks these paths.
+    CheckArrival {
+        volumes: Vec<ArrivingVolume>,
+        host_paths: Vec<PathBuf>,
+    },
 }
 
 impl Action {
@@ -197,6 +310,9 @@ impl Action {
             Self::ListUpdates { .. } => "listing the updates",
             Self::SnapshotUpdate { .. } | Self::SnapshotForClient { .. } => "taking a snapshot",
             Self::FetchUpdate { .. } => "fetching the snapshot",
+            Self::RestoreFiles { .. } => "writing the project's files",
+            Self::CompareFiles { .. } => "comparing the project's files",
+            Self::CheckArrival { .. } => "checking the directories and disks",
             _ => "putting the data in place",
         }
     }
@@ -205,7 +321,10 @@ impl Action {
     pub fn is_query(&self) -> bool {
         match self {
             Self::FindOverlaps { paths, .. } => !paths.is_empty(),
-            other => matches!(other, Self::ListUpdates { .. }),
+            other => matches!(
+                other,
+                Self::ListUpdates { .. } | Self::CompareFiles { .. } | Self::CheckArrival { .. }
+            ),
         }
     }
 
@@ -231,6 +350,9 @@ impl Action {
             | Self::ListTrash { .. }
             | Self::FindOverlaps { .. }
             | Self::ListUpdates { .. }
+            | Self::RestoreFiles { .. }
+            | Self::CompareFiles { .. }
+            | Self::CheckArrival { .. }
             | Self::DeleteTrashed { .. } => &[],
             Self::Backup { volumes, .. }
             | Self::SnapshotUpdate { volumes, .. }
@@ -302,6 +424,12 @@ pub struct Outcome {
     /// Why [`Action::SnapshotUpdate`] has left out some volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<String>,
+    /// The response to [`Action::RestoreFiles`] and [`Action::CompareFiles`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files: Option<FileReport>,
+    /// The response to [`Action::CheckArrival`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub obstacles: Vec<String>,
 }
 
 impl Outcome {

@@ -212,7 +212,9 @@ impl Directory {
 
     /// A directory that exists, as on a file system that nodes share, is kept.
     pub(super) fn install_empty(&self, node: &str) -> anyhow::Result<()> {
-        write_atomic(&self.work("owner"), node.as_bytes(), 0o600)?;
+        if self.excludes.is_none() {
+            write_atomic(&self.work("owner"), node.as_bytes(), 0o600)?;
+        }
         if !self.exists()? {
             directory::create(&self.path)?;
         }

@@ -4,6 +4,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+mod arrival;
 mod backup;
 mod capture;
 mod copy;
@@ -15,6 +16,7 @@ mod left_behind;
 pub mod local_copy;
 mod lookup;
 pub mod position;
+pub mod project_files;
 mod queue;
 pub(crate) mod record_file;
 mod recover;
@@ -254,6 +256,14 @@ impl TaskRun<'_> {
                 update,
             } => self.install_update(destination, update).await,
             Action::Retire { volume, path } => self.retire(volume, path).await,
+            Action::RestoreFiles { record, unrestored } => {
+                self.restore_files(&record, unrestored).await
+            }
+            Action::CompareFiles { record, ignored } => self.compare_files(&record, &ignored).await,
+            Action::CheckArrival {
+                volumes,
+                host_paths,
+            } => self.check_arrival(volumes, host_paths).await,
         }
     }
 

@@ -91,10 +91,9 @@ impl TaskRun<'_> {
 
     pub(super) async fn directory(&self, destination: &Destination) -> anyhow::Result<Directory> {
         let (name, path) = (destination.volume.clone(), self.path_of(destination).await?);
-        let Some(volume) = Volume::get(&self.client, &name)
-            .await?
-            .filter(|volume| volume.is_static && volume.node == self.worker.name)
-        else {
+        let Some(volume) = Volume::get(&self.client, &name).await?.filter(|volume| {
+            volume.is_static && (volume.node == self.worker.name || destination.keeps_path)
+        }) else {
             self.check_holds_no_backups(&path).await?;
             return blocking(move || Ok(Directory::new(&name, &path))).await;
         };
@@ -124,9 +123,22 @@ impl TaskRun<'_> {
         Ok(volume)
     }
 
+    /// A static volume that is moving here, and still names its former node.
+    pub(super) async fn arriving_volume(&self, name: &str) -> anyhow::Result<Volume> {
+        let volume = Volume::get(&self.client, name)
+            .await?
+            .filter(|volume| volume.is_static);
+        let volume = volume.with_context(|| format!("{name} is not a static volume"))?;
+        sampan_volumes::deadline::check(&volume.path).await?;
+        Ok(volume)
+    }
+
     /// The volume's directory if it is on this node, or else the one that it would get.
     pub(super) async fn path_of(&self, destination: &Destination) -> anyhow::Result<PathBuf> {
         let name = &destination.volume;
+        if destination.keeps_path {
+            return Ok(self.arriving_volume(name).await?.path);
+        }
         if Volume::get(&self.client, name)
             .await?
             .is_some_and(|volume| {
@@ -146,6 +158,7 @@ impl TaskRun<'_> {
             volume: name,
             namespace,
             claim,
+            ..
         } = destination;
         if sampan_volumes_replicated::is_name(name) {
             return mounted_path(name);

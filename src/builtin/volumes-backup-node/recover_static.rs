@@ -91,7 +91,7 @@ fn without_nested(mut outer: Volume, nested: &[PathBuf]) -> anyhow::Result<Volum
 }
 
 /// Whether the directory has other files than those of a recovery that a crash has interrupted.
-fn has_own_files(volume: &Volume) -> anyhow::Result<bool> {
+pub(crate) fn has_own_files(volume: &Volume) -> anyhow::Result<bool> {
     // A hostPath may be a single file or a socket, which no snapshot holds.
     if disk::metadata(&volume.path)?.is_some_and(|found| !found.is_dir()) {
         return Ok(true);

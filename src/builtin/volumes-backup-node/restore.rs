@@ -100,7 +100,12 @@ impl TaskRun<'_> {
         let path = self.path_of(&destination).await?;
         let directory = self.directory(&destination).await?;
         let replaced = blocking(move || fill(directory)).await?;
-        self.tidy(&destination.volume, true).await;
+        if destination.keeps_path {
+            self.tidy_directory(self.arriving_volume(&destination.volume).await?)
+                .await;
+        } else {
+            self.tidy(&destination.volume, true).await;
+        }
         Ok(Outcome {
             replaced,
             path: Some(path),
@@ -118,6 +123,11 @@ impl TaskRun<'_> {
         {
             return;
         }
+        self.tidy_directory(volume).await;
+    }
+
+    async fn tidy_directory(&self, volume: Volume) {
+        let name = volume.name.clone();
         let agent_dir = self.worker.settings.agent_dir();
         let tidied = blocking(move || {
             for path in Directory::new(&volume.name, &volume.path).tidy()? {

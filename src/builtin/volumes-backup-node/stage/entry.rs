@@ -59,7 +59,7 @@ impl Entry {
         Ok(children)
     }
 
-    pub(super) fn link_target(&self) -> io::Result<OsString> {
+    pub(crate) fn link_target(&self) -> io::Result<OsString> {
         use std::os::unix::ffi::OsStringExt as _;
         Ok(OsString::from_vec(
             rustix::fs::readlinkat(&self.handle, "", Vec::new())?.into_bytes(),

@@ -22,6 +22,9 @@ const MOUNT_DIRECTORIES: [&str; 3] = ["/mnt", "/media", "/run/media"];
 /// The directories that are empty on a new system.
 const EMPTY_AT_FIRST: [&str; 3] = ["/home", "/opt", "/srv"];
 
+/// The directories that one machine has on a partition of their own, and another on its system disk.
+const SYSTEM_PARTITIONS: [&str; 6] = ["/home", "/opt", "/srv", "/usr", "/var", "/var/lib"];
+
 /// The files of a volume that its snapshots cover. Directories do not count: mounts and apps create them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Content {
@@ -97,11 +100,33 @@ pub(crate) fn mount_point(path: &Path) -> anyhow::Result<PathBuf> {
     Ok(nearest.unwrap_or_else(|| PathBuf::from("/")))
 }
 
-fn nearest_existing(mut path: &Path) -> anyhow::Result<&Path> {
+pub(crate) fn nearest_existing(mut path: &Path) -> anyhow::Result<&Path> {
     while !disk::exists(path)? {
         path = path.parent().context("the path is not absolute")?;
     }
     Ok(path)
+}
+
+/// Whether `path` belongs on a data disk at `former`, as on another machine, and this one has none there.
+pub(crate) fn lacks_data_disk(path: &Path, former: &Path) -> io::Result<bool> {
+    let present = mount_point(path).map_err(io::Error::other)?;
+    Ok(former != present
+        && former.starts_with(&present)
+        && !SYSTEM_PARTITIONS.map(Path::new).contains(&former))
+}
+
+/// Whether there is anything but directories at or below `path`.
+pub(crate) fn holds_files(path: &Path) -> io::Result<bool> {
+    check_depth(path.components().count())?;
+    if !disk::entry(path)?.is_some_and(|entry| entry.is_dir()) {
+        return Ok(disk::entry(path)?.is_some());
+    }
+    for child in disk::list(path)?.unwrap_or_default() {
+        if holds_files(&child)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Fails if no backup has recorded the volume's disk, as up to version 0.4, and its place looks like that of a missing one.

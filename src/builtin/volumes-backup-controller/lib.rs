@@ -7,6 +7,7 @@ mod behind;
 pub mod coordinator;
 mod jobs;
 pub mod metrics;
+mod project_files;
 mod queues;
 mod tasks;
 #[cfg(test)]
@@ -31,6 +32,7 @@ use sampan_types::backup::{NAME, RECOVER_LATEST as LATEST, SET_UP};
 use sampan_types::keys;
 use sampan_util::clock::STEPS;
 use sampan_util::disk;
+use sampan_volumes_backup_core::project_files::RecordLocation;
 use sampan_volumes_backup_core::schedule::{Calendar, Frequency, Uploads};
 use sampan_volumes_backup_core::{Volume, annotate, task};
 use sampan_volumes_backup_repository::cluster::{ClusterBackup, Recovery};
@@ -73,6 +75,7 @@ pub async fn run(
             zone: sampan_util::clock::local_zone(),
         }),
         jobs: [false, true].map(|is_offsite| jobs::Jobs::new(Arc::clone(&server), is_offsite)),
+        files: project_files::FilePlanner::default(),
         started: Instant::now(),
         warnings: Warnings::new(Recorder::new(api.client.clone(), "volume-backup", "")),
         compared_boots: HashMap::new(),
@@ -85,6 +88,7 @@ pub async fn run(
 struct Controller {
     server: Arc<dyn Server>,
     planner: Planner,
+    files: project_files::FilePlanner,
     jobs: [jobs::Jobs; 2],
     /// When this server became the leader.
     started: Instant,
@@ -236,8 +240,17 @@ impl Controller {
         for message in config.expiry_warnings() {
             self.warnings.raise(&config.0, "SnapshotsExpiring", message);
         }
+        for message in project_files::failures(&config) {
+            self.warnings
+                .raise(&config.0, "ProjectFilesRestoreFailed", message);
+        }
         self.warnings.finish(api);
-        let mut plans = self.planner.results(&seen);
+        let mut plans = Vec::new();
+        if !project_files::pending(&config).is_empty() {
+            let records = RecordLocation::list(&api.client, None).await?;
+            plans = self.files.plans(&seen, &config, &records);
+        }
+        plans.extend(self.planner.results(&seen));
         plans.extend(self.planner.recoveries(&seen, &mut queues));
         let followed = self.execute(api, plans).await;
         branched?;
@@ -325,6 +338,7 @@ impl Controller {
             )
             .await?;
         }
+        project_files::begin(client).await?;
         let policy = Config::load(client).await?.settings();
         setup::activate(client, &access, policy).await?;
         // The recovery clears each volume's last success, so its backup would count as overdue since the first setup.

@@ -27,7 +27,7 @@ use crate::timeouts::{age_of, end_of, ending, max_age, not_ready};
 /// Bounds the wait for a date, which may be the end of time.
 const MAX_SLEEP: Duration = Duration::from_hours(1);
 /// Between checks on open tasks.
-const RECHECK: Duration = Duration::from_secs(60);
+pub(super) const RECHECK: Duration = Duration::from_secs(60);
 /// After a failed task. Without jitter, every attempt could meet the same moment of a link that drops regularly.
 const RETRY: Backoff = Backoff::new(RECHECK, RECHECK);
 /// An app waits for its recovery, so the first retry comes sooner. That also shifts it further than jitter does.
@@ -95,7 +95,7 @@ impl Observed {
         plan((!volumes.is_empty()).then(|| self.post(node, Action::Compare { volumes })))
     }
 
-    fn post(&self, node: &str, action: Action) -> Step {
+    pub(super) fn post(&self, node: &str, action: Action) -> Step {
         let task = Task {
             created: self.now,
             is_background: true,
@@ -436,14 +436,14 @@ fn set_status(volume: &Volume, status: &Status) -> Step {
     )
 }
 
-fn plan(steps: impl IntoIterator<Item = Step>) -> Plan {
+pub(super) fn plan(steps: impl IntoIterator<Item = Step>) -> Plan {
     Plan {
         actions: Vec::from_iter(steps),
         ..Plan::default()
     }
 }
 
-fn wait(time: Duration) -> Plan {
+pub(super) fn wait(time: Duration) -> Plan {
     Plan {
         requeue_after: Some(time),
         ..Plan::default()

@@ -276,6 +276,51 @@ async fn recoveries_that_keep_failing_do_not_stop_the_backups() {
     assert!(actions.iter().any(|action| action.volumes() == ["due"]));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_projects_files_come_before_its_volumes_and_again_after_them() {
+    let server = FakeServer::new();
+    let client = server.client();
+    let record = RecordLocation::of("home", "pi");
+    let [.., binding] = record.objects(&Default::default(), "uid");
+    create::<k8s_openapi::api::rbac::v1::RoleBinding>(&client, binding).await;
+    let server = start_on(server, "True").await;
+
+    let is_for_files = |server: &FakeServer| {
+        let all = task::tasks(&server.all::<Node>()[0]).into_iter();
+        Vec::from_iter(all.map(|(_, task)| matches!(task.action, Action::RestoreFiles { .. })))
+    };
+    let report = |awaits_volumes| Outcome {
+        files: Some(task::FileReport {
+            awaits_volumes,
+            ..Default::default()
+        }),
+        ..Outcome::default()
+    };
+    project_files::begin(&client).await.unwrap();
+    create_volume(&client, "data", json!({keys::RECOVER: LATEST})).await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(is_for_files(&server), [true, false]);
+
+    finish(
+        &server,
+        Outcome::failed("the disk is not mounted".to_owned()),
+    )
+    .await;
+    assert_eq!(
+        project_files::failures(&Config::load(&client).await.unwrap()).count(),
+        1
+    );
+    assert_eq!(is_for_files(&server), [true, false], "it is tried again");
+    finish(&server, report(true)).await;
+    assert_eq!(is_for_files(&server), [false]);
+
+    finish(&server, Outcome::default()).await;
+    assert!(is_for_files(&server)[0]);
+    finish(&server, report(false)).await;
+    assert!(project_files::pending(&Config::load(&client).await.unwrap()).is_empty());
+    assert!(!is_for_files(&server).contains(&true));
+}
+
 #[test]
 fn a_failure_after_a_restore_is_reported_as_what_it_is() {
     let damaged = disk::Error::damaged(RECOVERY_FILE.as_ref(), "cut off");

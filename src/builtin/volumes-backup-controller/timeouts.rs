@@ -59,6 +59,7 @@ pub(super) fn ending(
     }
     let error = match &task.action {
         Action::Recover { .. } | Action::Retire { .. } => return None,
+        Action::RestoreFiles { .. } if task.is_background && !is_ready(node) => return None,
         _ if !task.is_background && (is_ready(node) && report.is_some() || age < ABANDONED) => {
             return None;
         }

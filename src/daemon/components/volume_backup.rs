@@ -64,6 +64,8 @@ pub(super) const CONTROLLER: Component = Component {
                 "get,update - configmaps sampan-restored-workloads",
                 "get,update - secrets sampan-backup,sampan-backup-password",
                 "get - secrets sampan-backup-offsite",
+                // They say which node has the files of which Compose project.
+                "list rbac.authorization.k8s.io rolebindings",
             ],
         },
     ]),

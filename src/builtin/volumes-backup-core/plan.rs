@@ -2,6 +2,7 @@
 
 use sampan_types::keys;
 
+pub mod app_move;
 pub mod apps;
 pub(crate) mod dating;
 pub mod deleted;
@@ -97,7 +98,7 @@ pub enum PlanError {
     )]
     TimeOfLiveMove,
     #[error(
-        "nothing was moved: claim {0} has a static volume, which stays on its node; `sampan volume restore --to-claim NEW --node NODE` makes a copy"
+        "nothing was moved: claim {0} has a static volume, which stays on its node unless `sampan app move` moves its whole app; `sampan volume restore --to-claim NEW --node NODE` makes a copy"
     )]
     StaticMove(String),
     #[error(

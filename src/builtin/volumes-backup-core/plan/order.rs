@@ -100,7 +100,7 @@ impl Copies {
         position: Option<&DirectoryPosition>,
     ) -> Option<NewerSnapshot> {
         // The owner may use a static volume's name again for other data.
-        let uid = volume.object.metadata.uid.as_deref().unwrap_or_default();
+        let uid = volume.original_uid();
         let mut own = self.clone();
         own.snapshots
             .retain(|snapshot| snapshot.static_uid.is_empty() || snapshot.static_uid == uid);

@@ -21,6 +21,16 @@ pub fn plan(
     if let Some(volume) = volumes.iter().find(|volume| volume.is_static) {
         return Err(PlanError::StaticMove(volume.claim_name()));
     }
+    sources(volumes, dead, copies, selection)
+}
+
+/// Like [`plan`], for the move of a whole app, which takes its static volumes along.
+pub fn sources(
+    volumes: &[Volume],
+    dead: &[String],
+    copies: &Copies,
+    selection: &Selection,
+) -> Result<MovePlan, PlanError> {
     let (lost, present): (Vec<_>, Vec<_>) = volumes
         .iter()
         .cloned()

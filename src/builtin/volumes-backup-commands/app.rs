@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Context as _;
 use jiff::Timestamp;
 use sampan_client::{ListParams, ObjectKey};
+use sampan_types::app::AppKind;
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Copies;
@@ -16,6 +17,7 @@ use sampan_volumes_backup_core::task::{Captured, Extent};
 use sampan_volumes_backup_core::update::record::UpdateKind;
 use sampan_volumes_backup_repository::config::Config;
 
+use crate::project_files::FileRestore;
 use crate::undo::sharing::is_named;
 use crate::{AppContents, Operator, Selection};
 
@@ -26,6 +28,8 @@ pub struct RestoreRequest {
     pub included: Vec<String>,
     /// The only claim to restore, and the file or directory in it, unless it is all of it.
     pub part: Option<(ObjectKey, Option<String>)>,
+    /// Writes the missing files of a Compose project, and leaves its volumes alone.
+    pub only_files: bool,
 }
 
 /// A claim, with its volume unless that was deleted.
@@ -136,6 +140,10 @@ impl Operator {
         app: &AppContents,
         request: &RestoreRequest,
     ) -> anyhow::Result<Vec<String>> {
+        let has_only_files = app.claims.is_empty() && app.app.kind == AppKind::ComposeProject;
+        if request.only_files || has_only_files {
+            return self.restore_only_files(app).await;
+        }
         self.restic().await?;
         self.app.get_or_init(|| app.clone());
         let mut scope = app.clone();
@@ -207,6 +215,34 @@ impl Operator {
                 volume.replaced.as_ref()?
             ))
         }));
+        Ok(lines)
+    }
+
+    async fn restore_only_files(&self, app: &AppContents) -> anyhow::Result<Vec<String>> {
+        anyhow::ensure!(
+            app.app.kind == AppKind::ComposeProject,
+            "{} is no Compose project, and so has no files of its own",
+            app.app
+        );
+        let FileRestore {
+            nodes,
+            mut lines,
+            errors,
+        } = self
+            .restore_project_files(&app.app.namespace, false)
+            .await?;
+        anyhow::ensure!(
+            nodes > 0,
+            "no `sampan compose up` on a node has saved the files of {}",
+            app.app
+        );
+        anyhow::ensure!(errors.len() < nodes, errors.join("\n"));
+        for error in errors {
+            self.console.note(&format!("warning: {error}"));
+        }
+        if lines.is_empty() {
+            lines.push("No file of the project is missing. To get one back as the last `up` saw it, rename it first.".to_owned());
+        }
         Ok(lines)
     }
 

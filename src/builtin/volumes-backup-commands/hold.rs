@@ -84,6 +84,19 @@ impl Hold {
             .map(|name| ObjectKey::new(&self.record.namespace, name))
     }
 
+    pub(super) fn add_claims(&mut self, volumes: &[Volume]) {
+        for volume in volumes {
+            self.record.namespace.clone_from(&volume.claim.namespace);
+            if !self.record.claims.contains(&volume.claim.name) {
+                self.record.claims.push(volume.claim.name.clone());
+            }
+        }
+    }
+
+    pub(super) fn is_committed(&self) -> bool {
+        self.record.is_committed
+    }
+
     /// The plan of an undo that may have replaced some data. Fails if another command has.
     pub(super) fn committed_undo(&self) -> anyhow::Result<Option<UndoPlan>> {
         anyhow::ensure!(
@@ -263,12 +276,7 @@ impl Operator {
     ) -> anyhow::Result<()> {
         // Hours may have passed at the prompt and in the download.
         self.check_can_hold(volumes).await?;
-        for volume in volumes {
-            hold.record.namespace.clone_from(&volume.claim.namespace);
-            if !hold.record.claims.contains(&volume.claim.name) {
-                hold.record.claims.push(volume.claim.name.clone());
-            }
-        }
+        hold.add_claims(volumes);
         self.save(hold).await?;
         let reason = format!("`{command}` is under way; if it was interrupted, run it again");
         let reachable = volumes
@@ -302,8 +310,19 @@ impl Operator {
         }
         self.save(hold).await?;
         for pod in &pods {
-            self.delete_pod(pod, dead.iter().any(|node| node == node_of(pod)))
-                .await?;
+            let is_dead = dead.iter().any(|node| node == node_of(pod));
+            let job = controller_of(&pod.metadata).filter(|owner| owner.kind == "Job");
+            // Deleting its Pod would fail the Job for good, even if this command then changes nothing.
+            if let Some(job) =
+                job.filter(|_| self.app.get().is_some() && !pod::is_being_deleted(pod))
+            {
+                self.suspend_until_release(hold, &namespace, &job.name)
+                    .await?;
+                if !is_dead {
+                    continue;
+                }
+            }
+            self.delete_pod(pod, is_dead).await?;
         }
         let mut changes = Waiter::of::<Pod>(&self.client, Some(&namespace), None);
         while !pods.is_empty() {

@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod app;
+mod app_move;
 mod choice;
 mod create;
 mod fill;
@@ -11,6 +12,7 @@ mod hold;
 mod import;
 mod namespace;
 mod pod_security;
+mod project_files;
 mod protect;
 mod relocate;
 mod remove;
@@ -55,7 +57,9 @@ use sampan_volumes_backup_repository::{Repository, blocking};
 use serde::Serialize;
 
 pub use app::RestoreRequest;
+pub use app_move::MoveRequest;
 pub use namespace::RestoredNamespace;
+pub use project_files::{FileSelection, file_title};
 pub use protect::Protection;
 pub use sampan_volumes_backup_core::plan::apps::AppContents;
 pub use sampan_volumes_backup_core::plan::namespace::SavedNamespace;

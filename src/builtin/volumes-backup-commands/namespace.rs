@@ -48,6 +48,9 @@ impl Operator {
             }
         }
         let objects = self.create_missing(saved, origin).await?;
+        if objects > 0 {
+            self.restore_and_note_files(&saved.name).await;
+        }
         Ok(RestoredNamespace {
             objects,
             earlier_data,

@@ -12,7 +12,7 @@ use sampan_volumes::local_storage::PROVISIONED_BY;
 use sampan_volumes::local_storage::controller::node_affinity;
 use sampan_volumes_backup_core::plan::relocate::{self, MovePlan};
 use sampan_volumes_backup_core::plan::source::{Copies, Source};
-use sampan_volumes_backup_core::task::{self, Action};
+use sampan_volumes_backup_core::task::{self, Action, Destination};
 use sampan_volumes_backup_core::{Volume, group_of, uses_any};
 use sampan_volumes_backup_repository::restic::Restic;
 
@@ -111,7 +111,7 @@ impl Operator {
         self.cancel_stale_tasks(to, &volumes).await?;
         self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
         moving.extend(self.capture_stopped(&present).await?);
-        let placed = self.transfer(&mut hold, &moving, &target).await?;
+        let placed = self.transfer(&mut hold, &moving, &[], &target).await?;
         self.start_pods(hold).await?;
         Ok(placed)
     }
@@ -134,7 +134,11 @@ impl Operator {
     }
 
     /// Asks before the volumes of a dead node are given up for their snapshots.
-    async fn confirm_loss(&self, lost: &[(Volume, Source)], to: &str) -> anyhow::Result<()> {
+    pub(super) async fn confirm_loss(
+        &self,
+        lost: &[(Volume, Source)],
+        to: &str,
+    ) -> anyhow::Result<()> {
         let Some((first, _)) = lost.first() else {
             return Ok(());
         };
@@ -150,7 +154,10 @@ impl Operator {
     }
 
     /// Takes the last snapshots of volumes whose Pods have ended.
-    async fn capture_stopped(&self, volumes: &[Volume]) -> anyhow::Result<Vec<(Volume, Source)>> {
+    pub(super) async fn capture_stopped(
+        &self,
+        volumes: &[Volume],
+    ) -> anyhow::Result<Vec<(Volume, Source)>> {
         let mut sources = Vec::new();
         for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
             let group = Vec::from_iter(
@@ -174,29 +181,48 @@ impl Operator {
         Ok(sources)
     }
 
-    /// Restores the volumes on the target, and makes their PersistentVolumes refer to it.
-    async fn transfer(
+    /// Restores the volumes on the target, and makes their PersistentVolumes refer to it. So do those of the `shared`
+    /// directories, which it has already.
+    pub(super) async fn transfer(
         &self,
         hold: &mut Hold,
         moving: &[(Volume, Source)],
+        shared: &[Volume],
         target: &Node,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
         let to = target.metadata.name.as_deref().unwrap_or_default();
         for (volume, source) in moving {
-            self.fetch(to, &destination(volume), source).await?;
+            self.fetch(to, &moving_destination(volume), source).await?;
+        }
+        // Only a recorded hold tells the next run that the files in the owner's directories are this one's.
+        if moving.iter().any(|(volume, _)| volume.is_static) {
+            self.commit(hold, Vec::new()).await?;
         }
         let mut placed = Vec::new();
         let mut replacements = Vec::new();
         for (volume, source) in moving {
-            let installed = self.install(to, &destination(volume), source).await?;
+            let installed = self
+                .install(to, &moving_destination(volume), source)
+                .await?;
             // Anew, for its hold and its latest status.
             let present = self.volume_of(&volume.claim).await?;
-            replacements.push(moved(&present.object, target, &installed.path)?);
+            replacements.push(if volume.is_static {
+                moved_static(&present, target)?
+            } else {
+                moved(&present.object, target, &installed.path)?
+            });
             placed.push(installed);
+        }
+        for volume in shared {
+            replacements.push(moved_static(&self.volume_of(&volume.claim).await?, target)?);
         }
         self.commit(hold, replacements).await?;
         for ((volume, _), installed) in moving.iter().zip(&mut placed) {
-            installed.replaced = Some(self.retire(&volume.node, volume).await?);
+            installed.replaced = Some(if volume.is_static {
+                format!("{}:{}", volume.node, volume.path.display())
+            } else {
+                self.retire(&volume.node, volume).await?
+            });
         }
         Ok(placed)
     }
@@ -243,11 +269,42 @@ fn check_fits(pod: &Pod, node: &Node) -> anyhow::Result<()> {
             .is_some_and(|labels| labels.get(key) == Some(value));
         anyhow::ensure!(
             has_label,
-            "nothing was moved: Pod {} has the nodeSelector {key}={value}, which node {name} does not match; change it in the workload first",
+            "nothing was moved: Pod {} has the nodeSelector {key}={value}, which node {name} does not match; change it in the workload first, or for a Compose project use `sampan app move`",
             pod::name(pod)
         );
     }
     Ok(())
+}
+
+/// A static volume keeps its path on the other node.
+pub(super) fn moving_destination(volume: &Volume) -> Destination {
+    Destination {
+        keeps_path: volume.is_static,
+        ..destination(volume)
+    }
+}
+
+/// The same directory on another node. It keeps the identity that its snapshots have.
+fn moved_static(old: &Volume, node: &Node) -> anyhow::Result<PersistentVolume> {
+    let name = sampan_client::nodes::name(node);
+    let mut metadata = authored(&old.object.metadata);
+    let annotations = metadata.annotations.get_or_insert_default();
+    for (key, value) in [
+        (keys::VOLUME_NODE, name),
+        (keys::MOVED_TO, name),
+        (keys::ORIGINAL_UID, old.original_uid()),
+    ] {
+        annotations.insert(key.to_owned(), value.to_owned());
+    }
+    annotations.remove(keys::RECOVER);
+
+    let mut spec = old.object.spec.clone().unwrap_or_default();
+    spec.node_affinity = serde_json::from_value(node_affinity(node))?;
+    Ok(PersistentVolume {
+        metadata,
+        spec: Some(spec),
+        status: None,
+    })
 }
 
 pub(super) fn moved(

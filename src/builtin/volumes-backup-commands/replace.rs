@@ -53,7 +53,9 @@ impl Operator {
                 );
             }
         }
-        if let Some(contents) = self.app.get().filter(|_| selection.at.is_some()) {
+        if let Some(contents) = self.app.get().filter(|_| selection.at.is_some())
+            && self.may_have_had_update(&volumes).await
+        {
             let undo = format!("sampan app undo {}", contents.app.arguments());
             others += &format!(
                 "\nThe images stay as they are. If a newer version wrote that data, the older one that runs now may damage it: \
@@ -75,11 +77,31 @@ impl Operator {
             .stop_and_prepare(&mut hold, plan, &command, &dead)
             .await?;
         let placed = self.exchange(&mut hold, prepared).await?;
+        if let Some(contents) = self.app.get().filter(|_| selection.extent.path.is_none()) {
+            // Before the Pods start, which may mount them.
+            self.restore_files_of(contents).await;
+        }
         self.start_pods(hold).await?;
         for (_, source) in plan {
             self.forget_source(source).await;
         }
         Ok(placed)
+    }
+
+    /// `false` only if each volume's node has recorded its images, and no change of them.
+    async fn may_have_had_update(&self, volumes: &[Volume]) -> bool {
+        for volume in volumes {
+            let is_recorded = sampan_volumes_backup_core::update::max_pause(volume).is_some();
+            if !is_recorded
+                || !self
+                    .image_record(volume)
+                    .await
+                    .is_ok_and(|record| record.updates.is_empty())
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Stops the Pods and fetches the data, but leaves the present data as it is. `command` continues after an interruption.

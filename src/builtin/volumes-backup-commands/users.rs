@@ -12,20 +12,24 @@ use sampan_volumes_backup_core::task::Action;
 use crate::{NotReady, OlderNode, Operator};
 
 impl Operator {
-    /// Each volume where it is now, with its users. Those of its own claim are among them.
-    pub(super) async fn users_of(
-        &self,
-        volumes: &[Volume],
-    ) -> anyhow::Result<Vec<(Volume, Vec<VolumeUser>)>> {
+    pub(super) async fn cluster_objects(&self) -> anyhow::Result<ClusterObjects> {
         let all = ListParams::default();
         let workloads = self.workloads("").await?;
-        let objects = ClusterObjects {
+        Ok(ClusterObjects {
             without_host_paths: self.scopes_without_host_paths(&workloads).await,
             workloads,
             nodes: self.list_json("Node", "", &all).await?,
             claims: self.list_json("PersistentVolumeClaim", "", &all).await?,
             volumes: self.list_json("PersistentVolume", "", &all).await?,
-        };
+        })
+    }
+
+    /// Each volume where it is now, with its users. Those of its own claim are among them.
+    pub(super) async fn users_of(
+        &self,
+        volumes: &[Volume],
+    ) -> anyhow::Result<Vec<(Volume, Vec<VolumeUser>)>> {
+        let objects = self.cluster_objects().await?;
         let mut provisioned = Volume::list(&self.client).await?;
         provisioned.retain(|volume| !volume.is_static);
 

@@ -186,16 +186,23 @@ impl Operator {
             pod::name(pod)
         ));
         if let Some(job) = owner(pod, "Job") {
-            hold.record
-                .others
-                .jobs
-                .insert((namespace.to_owned(), job.to_owned()));
-            self.save(hold).await?;
-            return self.suspend_job(namespace, job, true).await;
+            return self.suspend_until_release(hold, namespace, job).await;
         }
         hold.remember_if_bare(pod);
         self.save(hold).await?;
         self.delete_pod(pod, false).await
+    }
+
+    pub(crate) async fn suspend_until_release(
+        &self,
+        hold: &mut Hold,
+        namespace: &str,
+        job: &str,
+    ) -> anyhow::Result<()> {
+        let jobs = &mut hold.record.others.jobs;
+        jobs.insert((namespace.to_owned(), job.to_owned()));
+        self.save(hold).await?;
+        self.suspend_job(namespace, job, true).await
     }
 
     async fn wait_until_ended(&self, pod: &Pod) -> anyhow::Result<()> {

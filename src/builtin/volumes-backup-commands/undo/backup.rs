@@ -14,7 +14,7 @@ use crate::{Operator, RestoredVolume};
 const TIMEOUT: Duration = Duration::from_mins(2);
 
 #[derive(Debug, thiserror::Error)]
-enum BackupError {
+pub(crate) enum BackupError {
     #[error(transparent)]
     Api(#[from] sampan_client::Error),
     #[error("{0}")]
@@ -57,7 +57,7 @@ impl Operator {
     }
 
     /// The leader takes the backup, since this command may run on another machine.
-    async fn back_up_cluster(&self) -> Result<(), BackupError> {
+    pub(crate) async fn back_up_cluster(&self) -> Result<(), BackupError> {
         if Config::load(&self.client).await?.policy().is_none() {
             return Ok(());
         }

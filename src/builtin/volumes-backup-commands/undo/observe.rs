@@ -110,8 +110,7 @@ impl Operator {
             let own = snapshots.iter().filter(|snapshot| {
                 snapshot.volume == volume.name
                     && !snapshot.is_foreign(&cluster)
-                    && (!volume.is_static
-                        || volume.object.metadata.uid.as_ref() == Some(&snapshot.static_uid))
+                    && (!volume.is_static || volume.original_uid() == snapshot.static_uid)
             });
             let uploaded = own.filter_map(Snapshot::update_with_copy).collect();
             if let Some(known) = facts

@@ -1,0 +1,252 @@
+//! Stores the record of a Compose project's own files, and has nodes restore and compare them.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
+use sampan_api::json::Json as _;
+use sampan_client::nodes::annotation;
+use sampan_client::{DeleteOptions, Patch, optional};
+use sampan_types::app::AppKind;
+use sampan_types::backup::RECOVER_IN_USE;
+use sampan_types::keys;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::project_files::{
+    ProjectFiles, RecordError, RecordLocation, is_below,
+};
+use sampan_volumes_backup_core::task::{Action, FileReport, SomePaths};
+use sampan_volumes_backup_core::workloads::target;
+use sampan_volumes_backup_node::project_files::read::{self, Reading};
+use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::{NAMESPACE, blocking};
+
+use crate::{AppContents, Operator};
+
+const FIELD_MANAGER: &str = "sampan-project-files";
+
+/// The files that `up` wants in the backups. All paths are absolute.
+pub struct FileSelection {
+    pub directory: PathBuf,
+    /// The files whose content `up` puts into the cluster's objects.
+    pub applied: Vec<PathBuf>,
+    /// The most important first, in case not all fit.
+    pub sources: Vec<PathBuf>,
+    /// The directories that have snapshots of their own, and what the owner has left out.
+    pub skipped: Vec<PathBuf>,
+    /// Whether the earlier record's sources stay too, because some services are not part of this run.
+    pub keeps_earlier: bool,
+}
+
+/// What the nodes have done with a project's files.
+#[derive(Default)]
+pub(super) struct FileRestore {
+    /// How many nodes were asked.
+    pub(super) nodes: usize,
+    /// Empty if no file was missing.
+    pub(super) lines: Vec<String>,
+    pub(super) errors: Vec<String>,
+}
+
+impl Operator {
+    /// Records the files of this machine, which is `node`, and has the cluster backed up if they have changed.
+    pub async fn save_project_files(
+        &self,
+        project: &str,
+        node: &str,
+        mut selection: FileSelection,
+    ) -> anyhow::Result<Reading> {
+        let location = RecordLocation::of(project, node);
+        let earlier = match ProjectFiles::load(&self.client, &location.name).await {
+            Err(RecordError::Api(error)) => return Err(error.into()),
+            // The files themselves are here, so a record that cannot be read is no loss.
+            loaded => loaded.unwrap_or_default(),
+        };
+        if let Some(earlier) = earlier.as_ref().filter(|_| selection.keeps_earlier) {
+            let is_other = |source: &&PathBuf| {
+                source.starts_with(&selection.directory)
+                    && !selection.sources.contains(source)
+                    && !is_below(source, &selection.skipped)
+            };
+            let others = Vec::from_iter(earlier.sources.iter().filter(is_other).cloned());
+            selection.sources.extend(others);
+        }
+
+        let name = project.to_owned();
+        let reading = blocking(move || {
+            Ok(read::record(
+                &name,
+                &selection.directory,
+                &selection.sources,
+                &selection.skipped,
+            )?)
+        });
+        let reading = reading.await?;
+        // Always, since an interrupted run may have left only the Secret.
+        self.store_files(&location, &reading.files).await?;
+        if earlier.as_ref() != Some(&reading.files)
+            && Config::load(&self.client).await?.policy().is_some()
+        {
+            Config::request_backup(&self.client).await?;
+        }
+        Ok(reading)
+    }
+
+    /// The files that `up` is about to apply from this machine, which is `node`, although an `up` on another node has since
+    /// applied other versions. Also returns that node.
+    pub async fn outdated_project_files(
+        &self,
+        project: &str,
+        node: &str,
+        selection: &FileSelection,
+    ) -> anyhow::Result<Option<(String, SomePaths)>> {
+        let locations = RecordLocation::list(&self.client, Some(project)).await?;
+        if locations.len() < 2 {
+            return Ok(None);
+        }
+        let mut records = Vec::new();
+        for location in locations {
+            let secret: Secret = self.client.get(Some(NAMESPACE), &location.name).await?;
+            let revision = secret
+                .metadata
+                .resource_version
+                .as_deref()
+                .unwrap_or_default();
+            records.push((
+                revision.parse::<u64>()?,
+                location.node,
+                ProjectFiles::parse(secret)?,
+            ));
+        }
+        records.sort_by_key(|(revision, ..)| *revision);
+        let own = records.iter().find(|(_, owner, _)| owner == node);
+        let Some(((.., own), (_, other, latest))) = own.zip(records.last()) else {
+            return Ok(None);
+        };
+
+        let (directory, applied) = (selection.directory.clone(), selection.applied.clone());
+        let present = blocking(move || Ok(read::record("", &directory, &applied, &[])?)).await?;
+        let outdated = SomePaths::of(present.files.outdated(own, latest));
+        Ok((!outdated.is_empty()).then(|| (other.clone(), outdated)))
+    }
+
+    pub(super) async fn store_files(
+        &self,
+        location: &RecordLocation,
+        files: &ProjectFiles,
+    ) -> anyhow::Result<()> {
+        let namespace: Namespace = self.client.get(None, &files.project).await?;
+        let client = self.client.with_field_manager(FIELD_MANAGER);
+        for object in location.objects(files, &namespace.metadata.uid.unwrap_or_default()) {
+            let target = target(object.text("kind"), NAMESPACE, Some(&location.name))?;
+            client.patch_raw(&target, &Patch::Apply(object)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete_files(&self, location: &RecordLocation) -> anyhow::Result<()> {
+        for kind in ["RoleBinding", "Role", "Secret"] {
+            let target = target(kind, NAMESPACE, Some(&location.name))?;
+            optional(
+                self.client
+                    .delete_raw(&target, &DeleteOptions::default())
+                    .await,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Writes the project's missing files on its node, or else on each node that has had them. One that fails does not stop the others.
+    pub(super) async fn restore_project_files(
+        &self,
+        project: &str,
+        is_only_at_home: bool,
+    ) -> anyhow::Result<FileRestore> {
+        let mut records = RecordLocation::list(&self.client, Some(project)).await?;
+        if is_only_at_home && !records.is_empty() {
+            // The owner may have cleared the node that the project has left.
+            let namespace: Namespace = self.client.get(None, project).await?;
+            records.retain(|record| {
+                annotation(&namespace.metadata, keys::COMPOSE_HOME_NODE) == Some(&record.node)
+            });
+        }
+        let mut restore = FileRestore {
+            nodes: records.len(),
+            ..FileRestore::default()
+        };
+        for record in &records {
+            match self.restore_files_on(record).await {
+                Ok(report) => restore.lines.extend(report.describe_restore(&record.node)),
+                Err(error) => restore.errors.push(format!(
+                    "cannot restore the project's own files on node {}: {error:#}",
+                    record.node
+                )),
+            }
+        }
+        Ok(restore)
+    }
+
+    pub(super) async fn restore_files_of(&self, app: &AppContents) {
+        if app.app.kind == AppKind::ComposeProject {
+            self.restore_and_note_files(&app.app.namespace).await;
+        }
+    }
+
+    /// Like [`Self::restore_project_files`], beside other work that must go on.
+    pub(super) async fn restore_and_note_files(&self, project: &str) {
+        let restore = self
+            .restore_project_files(project, true)
+            .await
+            .unwrap_or_else(|error| FileRestore {
+                errors: vec![format!("cannot restore the project's own files: {error:#}")],
+                ..FileRestore::default()
+            });
+        for line in restore.lines {
+            self.console.note(&line);
+        }
+        for error in restore.errors {
+            self.console.note(&format!("warning: {error}"));
+        }
+    }
+
+    pub(super) async fn restore_files_on(
+        &self,
+        record: &RecordLocation,
+    ) -> anyhow::Result<FileReport> {
+        let mut volumes = Volume::list(&self.client).await?;
+        volumes.retain(|volume| {
+            volume.node == record.node
+                && volume.is_static
+                && volume
+                    .recovery()
+                    .is_some_and(|state| state != RECOVER_IN_USE)
+        });
+        let action = Action::RestoreFiles {
+            record: record.name.clone(),
+            unrestored: volumes.into_iter().map(|volume| volume.path).collect(),
+        };
+        let outcome = self.run(&record.node, action).await?;
+        outcome.files.context("the node has sent no report")
+    }
+
+    /// Compares the files on the record's node with it, apart from those at or below the `ignored` paths.
+    pub(super) async fn compare_files(
+        &self,
+        record: &RecordLocation,
+        ignored: &[PathBuf],
+    ) -> anyhow::Result<FileReport> {
+        let action = Action::CompareFiles {
+            record: record.name.clone(),
+            ignored: ignored.to_vec(),
+        };
+        let outcome = self.run(&record.node, action).await?;
+        outcome.files.context("the node has sent no report")
+    }
+}
+
+/// A path as the owner would type it in the project's directory.
+pub fn file_title(directory: &Path, path: &Path) -> String {
+    match path.strip_prefix(directory) {
+        Ok(relative) => Path::new(".").join(relative).display().to_string(),
+        Err(_) => path.display().to_string(),
+    }
+}

@@ -15,6 +15,7 @@ mod down;
 mod error;
 mod exec;
 mod facts;
+mod files;
 mod health;
 mod hidden_files;
 mod image_changes;

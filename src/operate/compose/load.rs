@@ -93,6 +93,7 @@ pub fn load(options: &LoadOptions) -> Result<LoadedProject, Diagnostics> {
 
         let mut project = decode::project(&tree)?;
         project.directory = scope.directory;
+        project.files = std::mem::take(&mut context.files);
         project.disabled = disabled;
         project.selected = select::named_services(&project, options);
         context.errors.extend(check::project(&project));

@@ -32,6 +32,9 @@ pub struct Project {
     /// The absolute project directory.
     #[serde(skip)]
     pub directory: PathBuf,
+    /// The Compose files and files of variables that were read, each once.
+    #[serde(skip)]
+    pub files: Vec<PathBuf>,
     /// The services named on the command line and their dependencies; without names, all of `services`.
     #[serde(skip)]
     pub selected: BTreeSet<String>,

@@ -273,6 +273,16 @@ pub struct LeftOut {
     pub reason: &'static str,
 }
 
+impl LeftOut {
+    pub(crate) const ONLY_READ: &str = "it is only read";
+    pub(crate) const SINGLE_FILE: &str = "it is a single file";
+
+    /// Whether it is what `up` saves with a project's own files, if it lies among them.
+    pub(crate) fn is_configuration(&self) -> bool {
+        [Self::ONLY_READ, Self::SINGLE_FILE].contains(&self.reason)
+    }
+}
+
 impl Plan {
     /// Returns all objects, in the order in which they can be applied.
     pub fn objects(&self) -> impl Iterator<Item = &Value> {

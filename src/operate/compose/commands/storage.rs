@@ -294,7 +294,7 @@ pub(super) fn misplaced_data(plan: &Plan, survey: &Survey, volumes: &[Volume]) -
             && Some(node) != survey.options.home_node.as_ref()
         {
             refusals.push(format!(
-                "{} is on node {node}; use --node {node}",
+                "{} is on node {node}; use --node {node}, or move the project with `sampan app move`",
                 path.display()
             ));
         }

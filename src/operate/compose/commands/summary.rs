@@ -13,13 +13,19 @@ use super::Session;
 use super::api::{has_finished, workload_of};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
+use super::files::SavedFiles;
 use super::rollout::service_name;
 use crate::plan::{Claim, ClaimSource, Plan, PublishedPort, Workload};
 
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Session {
-    pub(super) async fn summary(&self, plan: &Plan, survey: &Survey) -> Result<Vec<String>> {
+    pub(super) async fn summary(
+        &self,
+        plan: &Plan,
+        survey: &Survey,
+        files: SavedFiles,
+    ) -> Result<Vec<String>> {
         let home = survey.options.home_node.as_deref().unwrap_or_default();
         let mut addresses = Vec::new();
         let mut exited = Vec::new();
@@ -47,9 +53,10 @@ impl Session {
             .map_err(|error| CommandError::Volumes(error.into()))?;
         let mut covered = Vec::new();
         let mut left_out = Vec::from_iter(
-            plan.left_out
+            files
+                .left_out
                 .iter()
-                .map(|entry| format!("{}: {}", entry.path.display(), entry.reason)),
+                .map(|(path, reason)| format!("{}: {reason}", path.display())),
         );
         for claim in &plan.claims {
             match volumes.iter().find(|(volume, _)| {
@@ -70,6 +77,13 @@ impl Session {
         } else {
             "Volumes, NOT backed up until you run `sampan backup setup`"
         };
+
+        let files_heading = if has_backups {
+            "Files, which backups include as they are now"
+        } else {
+            "Files, which backups will include too"
+        };
+        let files = Vec::from_iter((!files.kept.is_empty()).then(|| files.kept.join(", ")));
 
         let pinned = plan
             .workloads
@@ -94,6 +108,7 @@ impl Session {
                 Vec::from_iter(plan.withheld.clone()),
             ),
             (volumes_heading, covered),
+            (files_heading, files),
             ("Left out of backups", left_out),
             (&format!("Services pinned to node {home}"), pinned.collect()),
         ] {

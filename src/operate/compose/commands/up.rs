@@ -14,7 +14,9 @@ use super::facts::{self, Survey};
 use super::image_changes::new_images;
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
-use super::{Choices, PullPolicy, Session, hidden_files, originals, record, refuse, run, user};
+use super::{
+    Choices, PullPolicy, Session, files, hidden_files, originals, record, refuse, run, user,
+};
 use crate::model::{Project, StringMap};
 use crate::plan::{ClaimSource, Facts, Plan, Workload};
 
@@ -89,6 +91,9 @@ impl Session {
             self.warn(&warning);
         }
         let unused = originals::unused_claims(&plan, &survey.claims);
+        let own_files = files::select(project, &plan, &survey.options);
+        self.confirm_files(&survey, &own_files, options.dry_run)
+            .await?;
         changes::narrow(&mut plan, project);
         run::set_apart(&mut plan, options.one_off.as_deref());
         refuse(&self.outdated_data(&plan, &survey, &unused, options).await?)?;
@@ -129,6 +134,11 @@ impl Session {
         if !key_secret.has("metadata.uid") {
             self.write(Write::Create, &key_secret).await?;
         }
+        // `run` may be about another version of the file than the one that is up.
+        let mut saved = files::SavedFiles::default();
+        if options.one_off.is_none() {
+            saved = self.save_files(project, &plan, &survey, own_files).await;
+        }
         self.record_versions(&survey.record, project, &facts.images)
             .await?;
         self.create_claims(&plan, &survey, &steps.copies, &steps.copy_users)
@@ -151,7 +161,7 @@ impl Session {
         }
         rolled_out?;
         self.remove(&last, None).await?;
-        Ok((self.summary(&plan, &survey).await?, plan.one_off))
+        Ok((self.summary(&plan, &survey, saved).await?, plan.one_off))
     }
 
     /// The plan for all enabled services.

@@ -331,11 +331,11 @@ impl Session {
         self.confirmed_record(project).await?;
         // Other services get a new Pod by themselves.
         let mut jobs = self.workloads().await?;
-        jobs.retain(|workload| workload["kind"] == "Job" && has_one_pod(workload));
+        jobs.retain(|workload| {
+            workload["kind"] == "Job" && has_one_pod(workload) && !request.only_files
+        });
         let restored = self.operator.restore_app(&self.app().await?, request).await;
-        let summary = restored.map_err(|error| {
-let advice = if jobs.is_empty() { "" } else { "\nIf that has stopped a service without a restart policy, run `sampan compose start`." };
-CommandError::Undo(format!("{error:#}{advice}").into()) })?;
+        let summary = restored.map_err(|error| CommandError::Undo(error.into()))?;
         if !jobs.is_empty() {
             let options = StartOptions {
                 services: jobs.iter().map(|job| job.name().to_owned()).collect(),

@@ -7,7 +7,7 @@ use super::context::Context;
 use super::mounts::{self, Source};
 use super::names;
 use crate::model::Mount;
-use crate::plan::{FileContent, PathKind};
+use crate::plan::{FileContent, LeftOut, PathKind};
 
 /// The directories that hold no data of an app, with all below them.
 #[rustfmt::skip]
@@ -112,9 +112,9 @@ impl Bind {
         match self.kind(context) {
             _ if self.is_system(context) || self.is_time_zone() => Some("it is a system path"),
             _ if self.is_left_out(context) => Some("you left it out"),
-            _ if !self.is_written => Some("it is only read"),
+            _ if !self.is_written => Some(LeftOut::ONLY_READ),
             _ if self.propagates => Some("other file systems are mounted in it"),
-            Some(PathKind::File) => Some("it is a single file"),
+            Some(PathKind::File) => Some(LeftOut::SINGLE_FILE),
             Some(PathKind::Special) => Some("it is a socket or device"),
             None if looks_like_file => {
                 Some("it may be a file, which only a command on its machine can tell")

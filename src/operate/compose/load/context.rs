@@ -34,6 +34,8 @@ pub struct Context<'a> {
     pub warnings: BTreeSet<Diagnostic>,
     /// Errors after which the current step goes on, to find more of them.
     pub errors: BTreeSet<Diagnostic>,
+    /// The files that were read, apart from pipes.
+    pub files: Vec<PathBuf>,
     used_bytes: usize,
 }
 
@@ -47,6 +49,7 @@ impl<'a> Context<'a> {
             options,
             warnings: BTreeSet::new(),
             errors: BTreeSet::new(),
+            files: Vec::new(),
             used_bytes: 0,
         };
         match steps(&mut context) {
@@ -112,6 +115,10 @@ impl<'a> Context<'a> {
             location: named_at.cloned(),
             message: format!("cannot read {}: {error}", shown.display()),
         })?;
+
+        if path != STDIN && path.is_file() && !self.files.iter().any(|file| file == path) {
+            self.files.push(path.to_owned());
+        }
 
         let start = Location {
             file: shown.into(),

@@ -164,7 +164,7 @@ fn search(context: &mut Context, start: &Path) -> Result<Vec<PathBuf>> {
         }
     }
     Err(Diagnostic::new(format!(
-        "no compose.yaml or docker-compose.yml in {} or above it; name a file with -f",
+        "no compose.yaml or docker-compose.yml in {} or above it; name a file with -f. `sampan app restore NAME --files` brings back one that was deleted",
         start.display()
     )))
 }

@@ -4,13 +4,14 @@ mod list;
 mod remove;
 mod updates;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_client::Client;
 use sampan_compose::commands::{ClusterAccess, Session, StartOptions};
 use sampan_types::app::AppKind;
-use sampan_volumes_backup_commands::{AppContents, Operator, RestoreRequest};
+use sampan_volumes_backup_commands::{AppContents, MoveRequest, Operator, RestoreRequest};
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_node::relative_path;
 use sampan_volumes_backup_repository::restic::Restic;
@@ -23,6 +24,10 @@ use crate::{compose, connection, print, undo, volume, wording};
 const NAME: &str = "NAME";
 const NAMESPACE: &str = "namespace";
 const OUTPUT: &str = "output";
+const FILES: &str = "files";
+const TO: &str = "to";
+const SHARED: &str = "shared";
+const LEAVE_BEHIND: &str = "leave-behind";
 
 actions! {
     enum Action {
@@ -33,6 +38,7 @@ actions! {
         Snapshots = "snapshots",
         Restore = "restore",
         Undo = "undo",
+        Move = "move",
         Remove = "remove",
     }
 }
@@ -58,7 +64,7 @@ pub(crate) fn cli() -> Command {
         })
     };
     Command::new("app")
-        .about("List, restart, back up, restore, undo and remove whole apps")
+        .about("List, back up, restore, undo, move and remove whole apps")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands([
@@ -98,6 +104,11 @@ pub(crate) fn cli() -> Command {
             )
             .args(undo::arguments()),
             without_json(
+                Action::Move,
+                "Stop an app, and start it on another node with its data and files; the originals stay",
+            )
+            .args(move_arguments()),
+            without_json(
                 Action::Remove,
                 "Back up an app and remove it; its volumes go to the trash",
             )
@@ -106,8 +117,36 @@ pub(crate) fn cli() -> Command {
         .subcommand(updates::cli())
 }
 
+fn move_arguments() -> [Arg; 4] {
+    let paths = |name: &'static str| {
+        Arg::new(name)
+            .long(name)
+            .value_name("PATH")
+            .action(ArgAction::Append)
+            .value_parser(clap::value_parser!(PathBuf))
+    };
+    [
+        Arg::new(TO).long(TO).value_name("NODE").required(true).help("The node to move to"),
+        paths(LEAVE_BEHIND).help("Move although backups leave out this path or a part of it; the app gets what the other node has there"),
+        paths(SHARED).help("Do not copy this directory, because both nodes have the same one, as on a NAS"),
+        volume::yes_argument(),
+    ]
+}
+
+fn move_request(matches: &ArgMatches) -> std::io::Result<MoveRequest> {
+    let paths = |name: &str| {
+        let given = matches.get_many::<PathBuf>(name).into_iter().flatten();
+        given.map(std::path::absolute).collect::<Result<_, _>>()
+    };
+    Ok(MoveRequest {
+        to: matches.get_one::<String>(TO).cloned().unwrap_or_default(),
+        left_behind: paths(LEAVE_BEHIND)?,
+        shared: paths(SHARED)?,
+    })
+}
+
 /// The flags that `sampan compose restore` has too.
-pub(crate) fn restore_arguments() -> [Arg; 4] {
+pub(crate) fn restore_arguments() -> [Arg; 5] {
     [
         volume::at_argument(),
         Arg::new(volume::PATH)
@@ -115,6 +154,11 @@ pub(crate) fn restore_arguments() -> [Arg; 4] {
             .value_name("PATH")
             .conflicts_with("include")
             .help("Restore only this file, directory or volume, such as ./data/notes.txt or pgdata/base"),
+        Arg::new(FILES)
+            .long(FILES)
+            .action(ArgAction::SetTrue)
+            .conflicts_with_all([volume::AT, volume::PATH, "include"])
+            .help("Restore only a Compose project's own missing files, such as compose.yaml and .env"),
         undo::include_argument(),
         volume::yes_argument(),
     ]
@@ -134,6 +178,7 @@ pub(crate) async fn restore_request(
     }
     Ok(RestoreRequest {
         part,
+        only_files: matches.get_flag(FILES),
         at: matches.get_one(volume::AT).copied(),
         included: undo::included(matches, Some(app))?,
     })
@@ -274,6 +319,11 @@ impl Invocation<'_> {
                     None => self.operator.restore_app(app, &request).await?,
                 });
             }
+            Action::Move => self.say(
+                self.operator
+                    .move_app(app, &move_request(self.matches)?)
+                    .await?,
+            ),
             Action::Undo => {
                 let request = undo::request_for_app(
                     self.matches,

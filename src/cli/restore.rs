@@ -104,7 +104,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         print::say(format_args!(
             "The repository has snapshots of {claims} claims. Except for a bind mount with files, each volume whose directory is missing{} is restored on its node \
              before its Pods start; `sampan volume list` shows how far that is.\n\
-             For a node that is gone: `sampan volume move --all-from OLD-NODE --to NODE`.",
+             For a node that is gone: `sampan app move APP --to NODE`, or `sampan volume move --all-from OLD-NODE --to NODE`.",
             if at.is_none() { " or outdated" } else { "" }
         ));
     }

@@ -4,6 +4,7 @@ mod app;
 mod commands;
 mod docker;
 mod host;
+mod machines;
 mod moving;
 mod oracle;
 mod project;

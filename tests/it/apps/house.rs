@@ -13,6 +13,7 @@ mod events;
 mod failover;
 mod laptop;
 mod messages;
+mod moving;
 mod notes;
 mod reboot;
 mod records;

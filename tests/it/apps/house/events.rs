@@ -63,6 +63,7 @@ pub(super) const TABLE: &[Event] = &[
     slow("helm-undo", super::undo::by_helm),
     slow("shared-undo", super::undo::beside_another_project),
     quick("volume-move", volume_move),
+    slow("app-move", super::moving::through_a_power_cut),
     slow("ca-rotation", ca_rotation),
     slow("uplink-flaps", shed::uplink_flaps),
     slow("slow-uplink", shed::slow_uplink),

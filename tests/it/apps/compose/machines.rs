@@ -12,7 +12,7 @@ const PROJECT: &str = "/var/lib/apps/wiki";
 /// Each file's name, owner, mode and content, without Sampan's own directory.
 const LIST_FILES: &str =
     "find . -name .sampan-backup -prune -o ! -name large -printf '%p %U:%G %m %l\\n' | sort
-    cat compose.yaml .env web.env key motd site/page data/seeded";
+    cat compose.yaml .env web.env key motd site/page data/seeded $NAS/photos/*";
 
 #[test]
 fn a_project_comes_back_on_a_new_machine_and_moves_to_another() {
@@ -51,7 +51,7 @@ fn boot<'lan>(
     let machine = PoweredMachine::new(name, switch, host);
     let executable = env!("CARGO_BIN_EXE_sampan");
     machine.shell(&format!(
-        "cp -n {executable} {}/sampan",
+        "echo {0} >/etc/nas; cp -n {executable} {0}/sampan",
         nas.path().display()
     ));
     machine
@@ -67,7 +67,7 @@ fn install(machine: &PoweredMachine, nas: &Scratch, options: &str) {
 /// Runs a script in the project's directory if that exists, with both output streams in one.
 fn try_run(machine: &PoweredMachine, script: &str) -> Result<String, String> {
     let result = machine.try_shell(&format!(
-        "exec 2>&1; cd {PROJECT} 2>/dev/null || cd /; export DOCKER_HOST=unix:///no-docker.sock\n{script}"
+        "exec 2>&1; cd {PROJECT} 2>/dev/null || cd /; export NAS=$(cat /etc/nas) DOCKER_HOST=unix:///no-docker.sock\n{script}"
     ));
     println!(
         "{}$ {script}\n{}",
@@ -131,7 +131,7 @@ fn create_project(server: &PoweredMachine, nas: &Scratch) {
     let start = "exec serve $$GREETING $$(cat /site/* /motd /run/secrets/key)";
     let file = json!({"volumes": {"db": {}}, "secrets": {"key": {"file": "./key"}}, "services": {
         "web": {"image": "${IMAGE}", "restart": "always", "command": ["sh", "-c", start], "ports": ["8080:8080"], "env_file": "web.env",
-            "secrets": ["key"], "volumes": ["./data:/data", "db:/db", "./site:/site:ro", "./motd:/motd:ro"]},
+            "secrets": ["key"], "volumes": ["./data:/data", "db:/db", "./site:/site:ro", "./motd:/motd:ro", format!("{}/photos:/photos", nas.path().display())]},
         // It has no volume, so nothing keeps it from starting before its files are back.
         "front": {"image": "${IMAGE}", "restart": "always", "command": ["sh", "-c", "exec serve $$(cat /site/*)"], "ports": ["8081:8080"],
             "volumes": ["./site:/site:ro", "./large:/large:ro"]},
@@ -143,7 +143,7 @@ fn create_project(server: &PoweredMachine, nas: &Scratch) {
     let summary = run(
         server,
         "echo IMAGE=sampan.test/web:1 >home.env; ln -s home.env .env; echo GREETING=hello >web.env
-        mkdir data site large; echo page >site/page; echo motd >motd; echo key >key; head -c 1M /dev/zero >large/film
+        mkdir data site large $NAS/photos; echo cat >$NAS/photos/first; echo page >site/page; echo motd >motd; echo key >key; head -c 1M /dev/zero >large/film
         chown -hR 1000:100 .; chmod 600 home.env key; chmod 750 . site
         sampan compose up --no-docker-check",
     );
@@ -239,7 +239,11 @@ fn a_move_is_refused_before_it_stops_anything(server: &PoweredMachine, agent: &P
         try_run(server, &format!("sampan kubectl get {secret} -n kube-system --as=system:node:{node} --as-group=system:nodes")).is_ok()
     };
     let refusal = |expected: &[&str]| {
-        let said = try_run(server, "sampan app move wiki --to pi2 --yes").unwrap_err();
+        let said = try_run(
+            server,
+            "sampan app move wiki --to pi2 --shared $NAS/photos --yes",
+        )
+        .unwrap_err();
         assert_has(&said, &[&["nothing was moved"], expected].concat());
     };
 
@@ -278,7 +282,10 @@ fn a_move_is_refused_before_it_stops_anything(server: &PoweredMachine, agent: &P
 fn the_project_moves_with_its_data_and_files(server: &PoweredMachine, agent: &PoweredMachine) {
     assert_eq!(append(server, "3"), "123 123");
     let files = run(server, LIST_FILES);
-    let said = run(server, "sampan app move wiki --to pi2 --yes");
+    let said = run(
+        server,
+        "sampan app move wiki --to pi2 --shared $NAS/photos --yes",
+    );
     assert_has(
         &said,
         &[
@@ -291,6 +298,10 @@ fn the_project_moves_with_its_data_and_files(server: &PoweredMachine, agent: &Po
 
     wait_for_page(agent);
     wait_for_worker(agent);
+    assert_eq!(
+        run(server, "sampan compose exec -T web ls -A /photos"),
+        "first\n"
+    );
     agent.shell("curl -sf --retry 20 --retry-all-errors --retry-delay 1 http://localhost:8081/ | grep -x page");
     assert_eq!(append(server, "4"), "1234 1234");
     assert_up_changes_nothing(server);
@@ -319,7 +330,7 @@ fn the_project_moves_with_its_data_and_files(server: &PoweredMachine, agent: &Po
     assert_has(
         &run(
             server,
-            "sampan app move wiki --to pi2 --yes; sampan app backup wiki",
+            "sampan app move wiki --to pi2 --shared $NAS/photos --yes; sampan app backup wiki",
         ),
         &["wiki is on node pi2"],
     );
@@ -327,7 +338,7 @@ fn the_project_moves_with_its_data_and_files(server: &PoweredMachine, agent: &Po
 
 fn the_project_returns_from_a_dead_machine(server: &PoweredMachine) {
     // The server has had the Compose file all along, and the owner has gone on editing it there.
-    let command = "sampan app move wiki --to pi1 --yes";
+    let command = "sampan app move wiki --to pi1 --shared $NAS/photos --yes";
     let said = try_run(server, command).unwrap_err();
     let advice = said
         .split('`')

@@ -32,6 +32,7 @@ const RULES: &[Rule] = &[
             "kube-proxy-arg",
             "resolv-conf",
             "snapshotter",
+            "default-runtime",
             "pause-image",
             "container-runtime-endpoint",
         ],
@@ -41,6 +42,7 @@ const RULES: &[Rule] = &[
     Rule {
         options: &[
             "snapshotter",
+            "default-runtime",
             "pause-image",
             "disable-default-registry-endpoint",
         ],

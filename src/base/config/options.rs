@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 
-use crate::settings::{FlannelBackend, NodeFailover, NodeLink, RaftProfile, Settings};
+use crate::settings::{
+    DefaultRuntime, FlannelBackend, NodeFailover, NodeLink, RaftProfile, Settings,
+};
 use crate::values::{
     absolute_directory, address_range, any_address, boolean, data_dir, data_volume, domain,
     etcd_url, file_mode, host_name, key_value, lifetime, net, node_address, node_name, non_empty,
@@ -1016,6 +1018,19 @@ pub static OPTIONS: &[OptionDef] = &[
         },
     ),
     row(
+        "default-runtime",
+        Group::Runtime,
+        One,
+        "NAME",
+        None,
+        Both,
+        "OCI runtime of new Pods: runc, or crun where it passes a trial (default: crun on a new node, runc on an existing one)",
+        |s, v| {
+            s.default_runtime = Some(DefaultRuntime::parse(v)?);
+            Ok(())
+        },
+    ),
+    row(
         "pause-image",
         Group::Runtime,
         One,
@@ -1157,6 +1172,7 @@ mod tests {
             ("node-ip", "host"),
             ("debug", "maybe"),
             ("snapshotter", "stargz"),
+            ("default-runtime", "nvidia"),
             ("certificate-lifetime", "5s"),
             ("certificate-lifetime", "long"),
         ] {

@@ -76,6 +76,7 @@ pub struct Settings {
     pub private_registry: PathBuf,
     pub disable_default_registry_endpoint: bool,
     pub snapshotter: Option<String>,
+    pub default_runtime: Option<DefaultRuntime>,
     pub pause_image: Option<String>,
     pub resolv_conf: Option<PathBuf>,
     pub kubelet_args: Vec<(String, String)>,
@@ -163,6 +164,23 @@ impl RaftProfile {
         let mut all = [Self::Fast, Self::Slow].into_iter();
         all.find(|one| one.name().eq_ignore_ascii_case(text))
             .ok_or_else(|| "expected fast or slow".to_owned())
+    }
+}
+
+/// The value of `--default-runtime`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DefaultRuntime {
+    Crun,
+    Runc,
+}
+
+impl DefaultRuntime {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "crun" => Ok(Self::Crun),
+            "runc" => Ok(Self::Runc),
+            _ => Err("expected crun or runc; for another runtime, such as nvidia, set runtimeClassName in its Pods".to_owned()),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use sampan_kubelet::images::sharing::Sharing;
 use sampan_kubelet::machine::MachineInfo;
 use sampan_kubelet::node::{LeaseInterval, lease, traffic};
 use sampan_kubelet::runtime::supervisor::RuntimeLiveness;
-use sampan_kubelet::runtime::trial::{STOP_GRACE, try_sandbox};
+use sampan_kubelet::runtime::trial::{self, STOP_GRACE, try_sandbox};
 use sampan_kubelet::server::{self, KubeletAuth, ServerState};
 use sampan_kubelet::settings::ImageGc;
 use sampan_kubelet::{Kubelet, Settings};
@@ -58,6 +58,7 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
         let runtime = node.runtime.started().await;
         let (channel, up) = (runtime.channel.clone(), runtime.up());
         settings.registries = Arc::clone(&runtime.registries);
+        settings.runtime_selector.clone_from(&runtime.selector);
         settings.runtime_name.clone_from(&runtime.name);
         let driver = runtime.cgroup_driver;
         let sharing = Some(Sharing {
@@ -71,8 +72,13 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let Some((channel, runtime_up, driver, sharing)) = context.wait_for(runtime).await else {
         return Ok(None);
     };
+    let cgroups = cgroups(node, driver)?;
+    if cgroups.is_none() {
+        // No trial can run, so no Pod must wait for one.
+        settings.runtime_selector = None;
+    }
     let prepared = Arc::new(PreparedKubelet {
-        cgroups: cgroups(node, driver)?,
+        cgroups,
         sharing,
         context,
         settings,
@@ -251,9 +257,22 @@ impl PreparedKubelet {
         let serve = async { serve.await.context("kubelet server") };
         let run = kubelet.run(stop.clone());
         let run = async { run.await.context("kubelet") };
-        let (result, ()) =
-            tokio::join!(biased; together(&stop, serve, run), Box::pin(self.try_sandboxes(&stop)));
+        let trials = async { tokio::join!(self.try_crun(&stop), self.try_sandboxes(&stop)) };
+        let (result, _) = tokio::join!(biased; together(&stop, serve, run), Box::pin(trials));
         result
+    }
+
+    /// Runs the trials of crun until `stop`.
+    async fn try_crun(&self, stop: &Shutdown) {
+        let (Some(selector), Some(cgroups)) = (&self.settings.runtime_selector, &self.cgroups)
+        else {
+            return;
+        };
+        let runtime = Runtime::new(self.channel.clone());
+        tokio::select! {
+            never = selector.run_trials(&runtime, cgroups.kubepods()) => match never {},
+            () = async { stop.wait().await; trial::ended().await } => {}
+        }
     }
 
     /// Reports a failing component until a sandbox has started. Another pause image than ours would have to be pulled.
@@ -270,9 +289,17 @@ impl PreparedKubelet {
         };
         let parts = &self.context.host.parts;
         let runtime = Runtime::new(self.channel.clone());
+        let selector = self.settings.runtime_selector.as_ref();
         for attempt in 0.. {
+            let handler = match selector {
+                Some(selector) => tokio::select! {
+                    handler = selector.handler() => handler,
+                    () = stop.wait() => return,
+                },
+                None => "",
+            };
             let outcome = tokio::select! {
-                outcome = try_sandbox(&runtime, cgroups.kubepods()) => outcome,
+                outcome = try_sandbox(&runtime, cgroups.kubepods(), handler) => outcome,
                 () = async { stop.wait().await; sleep(STOP_GRACE).await } => return,
             };
             match outcome {
@@ -283,7 +310,12 @@ impl PreparedKubelet {
                     }
                     return;
                 }
-                Ok(Err(failure)) => parts.set_state(PART, Err(failure.to_string())),
+                Ok(Err(failure)) => {
+                    parts.set_state(PART, Err(failure.to_string()));
+                    if let Some(selector) = selector {
+                        selector.recheck();
+                    }
+                }
                 Err(error) => tracing::debug!(%error, "cannot try a sandbox yet"),
             }
             if timeout(RETRY.delay(attempt), stop.wait()).await.is_ok() {

@@ -11,10 +11,11 @@ use anyhow::Context as _;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use sampan_client::Client;
 use sampan_config::Settings;
-use sampan_config::settings::FlannelBackend;
+use sampan_config::settings::{DefaultRuntime, FlannelBackend};
 use sampan_cri::runtime::v1::{StatusRequest, StatusResponse};
 use sampan_host::{Change, Journal};
 use sampan_kubelet::runtime::binaries::OTHER_RUNTIMES;
+use sampan_kubelet::runtime::selection::OciRuntime;
 use sampan_kubelet::runtime::supervisor::{self, RuntimeHandle, RuntimeSettings};
 use sampan_uninstall::cni_results as results;
 use sampan_util::{Backoff, disk};
@@ -106,6 +107,10 @@ pub(super) fn settings(settings: &Settings) -> RuntimeSettings {
     runtime.pause_image = settings.pause_image.clone();
     runtime.registries = Some(settings.private_registry.clone());
     runtime.snapshotter = settings.snapshotter.clone();
+    runtime.default_runtime = settings.default_runtime.map(|requested| match requested {
+        DefaultRuntime::Crun => OciRuntime::Crun,
+        DefaultRuntime::Runc => OciRuntime::Runc,
+    });
     runtime.mirrors_only = settings.disable_default_registry_endpoint;
     runtime.debug = settings.debug;
     runtime

@@ -14,7 +14,7 @@ use crate::plugins::devices::DeviceManager;
 use crate::plugins::dra::DraManager;
 use crate::relist::Relister;
 use crate::resolv::{ClusterDnsConfig, HostResolvConf};
-use crate::runtime::{self, info, pause};
+use crate::runtime::{self, info, pause, selection};
 use crate::settings::Settings;
 use crate::shim_groups::ShimGroups;
 use crate::start_limit::StartLimit;
@@ -91,6 +91,24 @@ impl Context {
             format!("failed to get sandbox runtime: RuntimeClass {name:?}: {error}")
         })?;
         Ok(class.handler)
+    }
+
+    /// The handler for the new sandbox of a Pod without a RuntimeClass; empty for the runtime's own default.
+    pub async fn default_handler(&self, pod: &Pod) -> &'static str {
+        match &self.settings.runtime_selector {
+            Some(selector) if !selection::needs_runc(pod) => selector.handler().await,
+            _ => "",
+        }
+    }
+
+    /// To be called when a sandbox or a container on crun has failed to start, with the runtime's message.
+    pub fn report_crun_failure(&self, message: &str) {
+        // Unlike the errors of the network or of an image, those of an OCI runtime come through its task.
+        if let Some(selector) = &self.settings.runtime_selector
+            && message.contains(" task")
+        {
+            selector.recheck();
+        }
     }
 
     /// Extra cgroup v2 settings for each container.

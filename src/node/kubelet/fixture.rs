@@ -143,6 +143,7 @@ impl World {
             ips: vec!["10.42.0.7".into()],
             host_network: false,
             shim_group: None,
+            is_on_crun: false,
         });
         self
     }
@@ -181,6 +182,7 @@ impl World {
             previous: &self.previous,
             runtime: &self.runtime,
             runtime_name: "containerd",
+            avoids_crun: false,
             probes: &self.probes,
             failures: &self.failures,
             crashes: &self.crashes,

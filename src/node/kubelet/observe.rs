@@ -286,6 +286,7 @@ fn read_sandbox(status: &PodSandboxStatus) -> Sandbox {
         ips,
         host_network,
         shim_group: status.labels.get(crate::shim_groups::LABEL).cloned(),
+        is_on_crun: status.runtime_handler == crate::runtime::binaries::CRUN,
     }
 }
 

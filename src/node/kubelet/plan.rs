@@ -96,6 +96,8 @@ pub struct Observed<'a> {
     pub runtime: &'a PodRuntime,
     /// The scheme of container IDs in the status.
     pub runtime_name: &'a str,
+    /// New Pods without a RuntimeClass get runc, and no trial of crun is outstanding.
+    pub avoids_crun: bool,
     pub probes: &'a HashMap<String, ProbeState>,
     pub failures: &'a HashMap<String, StartFailure>,
     pub crashes: &'a Backoff,

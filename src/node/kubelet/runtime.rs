@@ -2,7 +2,7 @@
 //!
 //! [`supervisor`] keeps a containerd of our own running (or connects to one given by `--container-runtime-endpoint`),
 //! [`config`] renders its configuration, [`pause`] makes the sandbox image, [`images`] imports archives from
-//! `<data-dir>/agent/images/`.
+//! `<data-dir>/agent/images/`, and [`selection`] chooses between crun and runc.
 
 pub mod binaries;
 pub mod config;
@@ -15,6 +15,7 @@ mod log;
 pub mod pause;
 mod process;
 pub mod registries;
+pub mod selection;
 pub mod shims;
 pub mod supervisor;
 pub mod trial;

@@ -4,6 +4,7 @@ use crate::eviction::EvictionPolicy;
 use crate::node::cloud::CloudProvider;
 use crate::qos::Amounts;
 use crate::runtime::registries::Registries;
+use crate::runtime::selection::RuntimeSelector;
 use k8s_openapi::api::core::v1::Taint;
 use sampan_api::link::{self, Link};
 use std::collections::BTreeMap;
@@ -89,6 +90,8 @@ pub struct Settings {
     pub is_runtime_managed: bool,
     /// What the runtime calls itself, such as `cri-o`.
     pub runtime_name: String,
+    /// Chooses between crun and runc; `None` leaves the choice to the runtime.
+    pub runtime_selector: Option<Arc<RuntimeSelector>>,
     /// How many Pods share a shim of a managed runtime.
     pub pods_per_shim: usize,
     pub eviction: EvictionPolicy,
@@ -162,6 +165,7 @@ impl Settings {
             pause_confines_itself: false,
             is_runtime_managed: false,
             runtime_name: CONTAINERD.to_owned(),
+            runtime_selector: None,
             pods_per_shim: 16,
             eviction: EvictionPolicy::default(),
             shutdown_grace: Duration::from_secs(60),

@@ -19,7 +19,7 @@ use crate::runtime::shims::Shims;
 use crate::runtime::{binaries, supervisor};
 use crate::settings::Settings;
 
-/// What the shim reads. Our containerd passes it on for the handler `runc` only.
+/// What the shim reads. Our containerd passes it on for the handlers `runc` and `crun` only.
 pub const ANNOTATION: &str = "io.containerd.runc.v2.group";
 /// Records the group on the sandbox. It is no valid label key, so no Pod can have it.
 pub const LABEL: &str = "sampan:shim-group";
@@ -163,7 +163,7 @@ impl ShimGroups {
         handler: &str,
         is_critical: bool,
     ) -> Result<Option<Reservation<'_>>, Error> {
-        if self.size <= 1 || !matches!(handler, "" | "runc") {
+        if self.size <= 1 {
             return Ok(None);
         }
         let Some(version) = self.shim_version() else {
@@ -174,7 +174,16 @@ impl ShimGroups {
         self.groups
             .send_modify(|groups| groups.observe(&sandboxes, |id| self.pin(id)));
         let class = if is_critical { "critical" } else { "pods" };
-        Ok(Some(self.reserve_in(&format!("{class}-{version}-")).await))
+        // A shim serves one OCI runtime, so that a crun that hangs holds up no Pod on runc.
+        let family = if handler == binaries::CRUN {
+            "crun-"
+        } else {
+            ""
+        };
+        Ok(Some(
+            self.reserve_in(&format!("{family}{class}-{version}-"))
+                .await,
+        ))
     }
 
     /// Pins the socket of a sandbox's shim, and returns whether other Pods can safely join that shim.

@@ -20,6 +20,7 @@ use crate::images::LocalImage;
 use crate::mounts::image::DeclaredVolumes;
 use crate::objects::PodObjects;
 use crate::pod::{self, ContainerKind};
+use crate::runtime::binaries::CRUN;
 use crate::runtime::features::{self, Feature, FeatureError};
 use crate::runtime::shims;
 use crate::state::{PodRuntime, RunState, Sandbox};
@@ -226,6 +227,9 @@ impl StartSequence {
                 && runtime.remove_container(request).await.is_ok();
             attempts += 1;
             if !is_undone || attempts == MAX_ATTEMPTS {
+                if self.sandbox.is_on_crun {
+                    self.context.report_crun_failure(&message);
+                }
                 return Err(self.failed(container, run_failure(message)));
             }
         }
@@ -373,7 +377,11 @@ impl StartSequence {
         let is_required =
             wanted.any(|mount| mount.recursive_read_only.as_deref() == Some("Enabled"));
 
-        let handler = self.context.runtime_handler(&self.pod).await?;
+        let handler = if self.sandbox.is_on_crun {
+            CRUN.to_owned()
+        } else {
+            self.context.runtime_handler(&self.pod).await?
+        };
         match features::require(&self.context.runtime, &handler, Feature::RecursiveReadOnly).await {
             Err(FeatureError::Unsupported { .. }) if !is_required => {
                 config

@@ -69,6 +69,8 @@ pub struct Sandbox {
     pub host_network: bool,
     /// Its containers must be created in the same group.
     pub shim_group: Option<String>,
+    /// Its containers all get the sandbox's OCI runtime.
+    pub is_on_crun: bool,
 }
 
 /// Sandboxes and containers of one pod, newest first.
@@ -153,6 +155,7 @@ mod tests {
                 ips: Vec::new(),
                 host_network: true,
                 shim_group: None,
+                is_on_crun: false,
             });
             runtime.put_instance(ContainerRun {
                 id: count.to_string(),

@@ -88,6 +88,7 @@ impl Worker {
     ) -> Self {
         let mut memory = WorkerState::new(Arc::clone(&pod), is_gone);
         memory.runtime_name = context.settings.runtime_name.clone();
+        memory.runtime_selector = context.settings.runtime_selector.clone();
         memory.exit_context.cgroup = context.cgroups.clone().map(|cgroups| {
             let path = cgroups.pod_path(qos::class(&pod), pod::uid(&pod));
             (cgroups, path)

@@ -98,8 +98,6 @@ pub static OPTIONS: &[K3sOption] = &[
     option("airgap-extra-registry", Many, Both, NO_SYSTEM_IMAGES),
     // Container runtime and host
     option("docker", Switch, Both, Refused("cri-dockerd is not included; remove the option to use containerd, or use --container-runtime-endpoint")),
-    option("default-runtime", One, Both, Refused("runc is always the default; set runtimeClassName in Pods, or use your own containerd with --container-runtime-endpoint"))
-        .except(&[("runc", Ignored("runc is the default"))]),
     option("nonroot-devices", Switch, Both, Ignored("devices keep the owner they have on the host; add their group to supplementalGroups")),
     option("image-service-endpoint", One, Both, Refused("a separate image service is not supported; use --container-runtime-endpoint alone")),
     option("image-credential-provider-bin-dir", One, Both, NO_CREDENTIAL_PROVIDERS),

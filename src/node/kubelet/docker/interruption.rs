@@ -84,6 +84,7 @@ mod tests {
             ips: Vec::new(),
             host_network: false,
             shim_group: None,
+            is_on_crun: false,
         };
         let run = ContainerRun {
             id: "c".into(),

@@ -2,7 +2,7 @@
 
 use super::{Action, Observed, ProbeState, Resize, resize_of, stop};
 use crate::pod;
-use crate::state::{ContainerRun, RunState};
+use crate::state::{ContainerRun, RunState, Sandbox};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Probe};
 use sampan_reasons::kubelet::{self as reasons, KILLED_BY_PROBE};
@@ -41,10 +41,36 @@ pub fn sandbox_need(observed: &Observed<'_>) -> Option<SandboxNeed> {
     let usable = newest.ready
         && runtime.ready_sandboxes().count() == 1
         && newest.host_network == host_network
-        && (host_network || !newest.ips.is_empty());
+        && (host_network || !newest.ips.is_empty())
+        && !is_stuck_on_crun(observed, newest);
     (!usable).then_some(SandboxNeed {
         attempt: newest.attempt + 1,
         replaces: Some(newest.id.clone()),
+    })
+}
+
+/// Whether a container has failed to start in a sandbox on crun, which the node has given up since. Only a new sandbox
+/// gets it another runtime.
+fn is_stuck_on_crun(observed: &Observed<'_>, sandbox: &Sandbox) -> bool {
+    let spec = pod::spec(observed.pod);
+    let has_class = spec
+        .runtime_class_name
+        .as_deref()
+        .is_some_and(|name| !name.is_empty());
+    // A Pod that never restarts gets no second sandbox.
+    let is_replaceable = !has_class && spec.restart_policy.as_deref() != Some("Never");
+    if !(observed.avoids_crun && sandbox.is_on_crun && is_replaceable) {
+        return false;
+    }
+
+    let mut containers = spec
+        .containers
+        .iter()
+        .chain(pod::init_containers(observed.pod));
+    containers.any(|container| {
+        let latest = observed.runtime.latest(&container.name);
+        latest.is_some_and(|run| run.sandbox_id == sandbox.id && run.reason == "StartError")
+            && needs_start(observed, container)
     })
 }
 

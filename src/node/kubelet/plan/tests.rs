@@ -37,6 +37,35 @@ fn a_container_restarts_for_a_device_that_it_lacks() {
 }
 
 #[test]
+fn a_pod_leaves_crun_only_when_a_container_cannot_start_there() {
+    // Whether the node avoids crun, the Pod's class, how `a` has ended, and whether `b` is stopped for a new sandbox.
+    for (avoids_crun, class, reason, is_replaced) in [
+        (true, None, "StartError", true),
+        (true, None, "Error", false),
+        (true, Some("crun"), "StartError", false),
+        (false, None, "StartError", false),
+    ] {
+        let mut world = two()
+            .with_sandbox()
+            .run("b", Running, 0)
+            .run("a", Exited, 128);
+        world.pod.spec.as_mut().unwrap().runtime_class_name = class.map(str::to_owned);
+        world.runtime.sandboxes[0].is_on_crun = true;
+        world.runtime.instances[0].reason = reason.to_owned();
+        let observed = Observed {
+            avoids_crun,
+            ..world.observed()
+        };
+        let changes = changes(&observed);
+        assert_eq!(
+            changes.kill_pod, is_replaced,
+            "{avoids_crun} {class:?} {reason}"
+        );
+        assert_eq!(changes.create_sandbox.is_some(), is_replaced);
+    }
+}
+
+#[test]
 fn a_new_pod_is_mounted_then_gets_a_sandbox_then_containers() {
     let mut world = World::new(
         json!({"containers": [{"name": "a", "image": "x"}, {"name": "b", "image": "y",

@@ -20,12 +20,18 @@ pub const STANDARD_DIRS: [&str; 6] = [
     "/bin",
 ];
 
+/// Each is the name of a program and of its runtime handler.
+pub const RUNC: &str = "runc";
+pub const CRUN: &str = "crun";
 /// Runtime handlers beside runc, and their programs. Each has a RuntimeClass of its name, as in k3s.
 pub const OTHER_RUNTIMES: [(&str, &str); 2] =
-    [("crun", "crun"), ("nvidia", "nvidia-container-runtime")];
+    [(CRUN, CRUN), ("nvidia", "nvidia-container-runtime")];
 pub const SHIM: &str = "containerd-shim-runc-v2";
 /// Where NVIDIA's GPU operator installs its runtime.
 const NVIDIA_TOOLKIT: &str = "/usr/local/nvidia/toolkit";
+
+/// The inode, size and modification time of an executable.
+pub(super) type FileVersion = (u64, u64, i64);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binaries {
@@ -33,8 +39,9 @@ pub struct Binaries {
     /// What containerd gets as PATH, so that it finds its shim, runc and the mount helpers.
     pub search_path: String,
     own: PathBuf,
-    /// The inode, size and modification time of containerd and of its shim.
-    versions: [Option<(u64, u64, i64)>; 2],
+    /// Of containerd and of its shim.
+    pub(super) versions: [Option<FileVersion>; 2],
+    pub(super) crun: Option<(PathBuf, FileVersion)>,
 }
 
 impl Binaries {
@@ -44,11 +51,16 @@ impl Binaries {
     }
 
     /// Returns once containerd or its shim has been replaced. A new shim may not work under the old daemon.
-    pub(super) async fn replaced(&self) {
+    /// With `follows_crun`, also once crun has changed: containerd reads its handlers and their features only at its start.
+    pub(super) async fn replaced(&self, follows_crun: bool) {
+        let differs = |new: &Self| {
+            (&new.containerd, new.versions) != (&self.containerd, self.versions)
+                || (follows_crun && new.crun != self.crun)
+        };
         let mut broken = None;
         loop {
             tokio::time::sleep(UPDATE_POLL_INTERVAL).await;
-            let Some(new) = self.current().filter(|new| new != self) else {
+            let Some(new) = self.current().filter(differs) else {
                 continue;
             };
             tokio::time::sleep(UPDATE_SETTLED).await;
@@ -93,13 +105,28 @@ pub fn locate(own: &Path, name: &str) -> Option<PathBuf> {
         .find(|path| is_executable(path))
 }
 
-/// Those of [`OTHER_RUNTIMES`] that are installed.
-pub fn other_runtimes(own: &Path) -> Vec<(&'static str, PathBuf)> {
-    let find = |program| locate(own, program).or_else(|| locate(NVIDIA_TOOLKIT.as_ref(), program));
+/// Those of [`OTHER_RUNTIMES`] that are installed. For crun, a copy in `fallback` will do.
+pub fn other_runtimes(own: &Path, fallback: &Path) -> Vec<(&'static str, PathBuf)> {
+    let find = |program| {
+        // Like runc, it is resolved through PATH at each call, so running containers outlast its move or removal.
+        if program == CRUN
+            && locate(own, CRUN)
+                .or_else(|| locate(fallback, CRUN))
+                .is_some()
+        {
+            return Some(CRUN.into());
+        }
+        locate(own, program).or_else(|| locate(NVIDIA_TOOLKIT.as_ref(), program))
+    };
     OTHER_RUNTIMES
         .into_iter()
         .filter_map(|(handler, program)| Some((handler, find(program)?)))
         .collect()
+}
+
+pub(super) fn file_version(path: &Path) -> Option<FileVersion> {
+    let file = path.metadata().ok()?;
+    Some((file.ino(), file.len(), file.mtime()))
 }
 
 /// Finds containerd, its shim and runc.
@@ -116,11 +143,12 @@ pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
             })
     };
     let containerd = locate("containerd")?;
-    let versions = [&containerd, &locate(SHIM)?].map(|path| {
-        let file = path.metadata().ok()?;
-        Some((file.ino(), file.len(), file.mtime()))
+    let versions = [&containerd, &locate(SHIM)?].map(|path| file_version(path));
+    locate(RUNC)?;
+    let crun = locate(CRUN).ok().and_then(|path| {
+        let version = file_version(&path)?;
+        Some((path, version))
     });
-    locate("runc")?;
     let search_path: Vec<String> = folders
         .iter()
         .map(|folder| folder.display().to_string())
@@ -130,6 +158,7 @@ pub fn find(own: &Path, path: &str) -> Result<Binaries, Error> {
         search_path: search_path.join(":"),
         own: own.to_owned(),
         versions,
+        crun,
     })
 }
 

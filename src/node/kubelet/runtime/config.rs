@@ -1,5 +1,6 @@
 //! containerd's configuration, in the version 2 format that 1.6 to 2.x read.
 
+use super::binaries::{CRUN, RUNC};
 use sampan_cri::import::oci;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -116,15 +117,16 @@ fn render_cri(toml: &mut Toml, config: &ContainerdConfig) {
 fn render_runc(toml: &mut Toml, config: &ContainerdConfig) {
     toml.table(&format!("{CRI}.containerd"));
     toml.text("snapshotter", &config.snapshotter);
-    toml.text("default_runtime_name", "runc");
+    // Also where Pods get crun: the kubelet names that handler itself.
+    toml.text("default_runtime_name", RUNC);
     toml.flag("discard_unpacked_layers", false);
     // Each shim resolves runc through PATH, because a package upgrade may move the executable while
     // shims run.
-    let runc = ("runc", PathBuf::from("runc"));
+    let runc = (RUNC, PathBuf::from(RUNC));
     for (handler, program) in [&runc].into_iter().chain(&config.other_runtimes) {
         toml.table(&format!("{CRI}.containerd.runtimes.{handler}"));
         toml.text("runtime_type", "io.containerd.runc.v2");
-        if *handler == "runc" {
+        if [RUNC, CRUN].contains(handler) {
             toml.strings("pod_annotations", &[crate::shim_groups::ANNOTATION]);
         }
         toml.table(&format!("{CRI}.containerd.runtimes.{handler}.options"));

@@ -28,6 +28,8 @@ pub(super) struct Process {
 #[derive(Debug, Clone)]
 pub(super) struct Launch {
     pub binaries: Binaries,
+    /// Searched after all other directories.
+    pub fallback_bin: PathBuf,
     pub config: PathBuf,
     pub log: PathBuf,
     pub pid_file: PathBuf,
@@ -82,12 +84,16 @@ fn command(launch: &Launch, output: fs::File) -> io::Result<Command> {
     let level = variables.get("LOG_LEVEL").and_then(|level| level.to_str());
     let level = level.filter(|level| !level.is_empty());
 
+    let mut search_path = std::ffi::OsString::from(&launch.binaries.search_path);
+    search_path.push(":");
+    search_path.push(&launch.fallback_bin);
+
     let mut command = Command::new(&launch.binaries.containerd);
     command
         .arg("--config")
         .arg(&launch.config)
         .args(["--log-level", level.unwrap_or(launch.level)])
-        .env("PATH", &launch.binaries.search_path)
+        .env("PATH", search_path)
         .envs(&variables)
         // containerd must not notify this process's service manager.
         .env_remove("NOTIFY_SOCKET")

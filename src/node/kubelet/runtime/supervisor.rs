@@ -11,6 +11,7 @@ use super::info;
 use super::layers::DurableLayers;
 use super::process::{self, Launch, Process};
 use super::registries::Registries;
+use super::selection::{self, OciRuntime, RuntimeSelector};
 use super::shims::Shims;
 use super::{Error, host, log, pause};
 use crate::cgroup::Driver;
@@ -52,6 +53,8 @@ pub struct RuntimeSettings {
     pub registries: Option<PathBuf>,
     /// `--snapshotter`; `None` picks one that works on the data directory's file system.
     pub snapshotter: Option<String>,
+    /// `--default-runtime`.
+    pub default_runtime: Option<OciRuntime>,
     pub max_concurrent_downloads: u32,
     /// `--disable-default-registry-endpoint`.
     pub mirrors_only: bool,
@@ -69,6 +72,7 @@ impl RuntimeSettings {
             pause_image: None,
             registries: None,
             snapshotter: None,
+            default_runtime: None,
             max_concurrent_downloads: 3,
             mirrors_only: false,
             debug: false,
@@ -112,6 +116,8 @@ pub struct RuntimeHandle {
     up: watch::Receiver<RuntimeLiveness>,
     /// What our containerd was configured with; empty for an external runtime.
     pub registries: Arc<Registries>,
+    /// `None` for an external runtime.
+    pub selector: Option<Arc<RuntimeSelector>>,
     supervision: Option<JoinHandle<()>>,
 }
 
@@ -176,6 +182,7 @@ async fn connect(endpoint: &Path) -> Result<RuntimeHandle, Error> {
         up,
         supervision: None,
         registries: Arc::default(),
+        selector: None,
     })
 }
 
@@ -205,6 +212,7 @@ async fn supervise(
         up: watch::channel(Ok(())).1,
         supervision: None,
         registries: Arc::clone(&plan.registries),
+        selector: Some(Arc::clone(&plan.selector)),
     };
     let layers = DurableLayers::new(
         handle.importer(),
@@ -272,8 +280,8 @@ async fn supervise_loop(
             }
             never = layers.keep_flushing() => match never {},
             never = log::keep_bounded(&plan.launch.log) => match never {},
-            () = plan.launch.binaries.replaced() => {
-                tracing::info!("containerd or its shim was updated; restarting containerd, while the containers keep running");
+            () = plan.launch.binaries.replaced(plan.selector.prefers_crun()) => {
+                tracing::info!("containerd, its shim or crun was updated; restarting containerd, while the containers keep running");
                 process.stop().await;
             }
             status = &mut process.exited => {
@@ -290,8 +298,8 @@ async fn supervise_loop(
                 () = shutdown.wait() => return,
                 () = tokio::time::sleep(delay) => {}
             }
-            if let Some(current) = plan.launch.binaries.current() {
-                plan.launch.binaries = current;
+            if let Err(error) = plan.refresh() {
+                tracing::warn!(error = %sampan_util::chain(&error), "failed to update containerd's runtime handlers");
             }
             tokio::select! {
                 // Dropping the start leaves a child that our next start replaces.
@@ -312,6 +320,9 @@ async fn supervise_loop(
 #[derive(Debug)]
 struct ContainerdLauncher {
     registries: Arc<Registries>,
+    selector: Arc<RuntimeSelector>,
+    config: ContainerdConfig,
+    own_bin: PathBuf,
     launch: Launch,
     state: PathBuf,
     socket: PathBuf,
@@ -344,6 +355,7 @@ impl ContainerdLauncher {
             Some(chosen) => chosen.as_str(),
             None => host::snapshotter(&root)?,
         };
+        let fallback_bin = selection::fallback_dir(&settings.agent_dir);
         let config = ContainerdConfig {
             root,
             state: state.clone(),
@@ -357,31 +369,50 @@ impl ContainerdLauncher {
             snapshotter: snapshotter.to_owned(),
             max_concurrent_downloads: settings.max_concurrent_downloads,
             may_lower_oom_score: host::may_lower_oom_score(),
-            other_runtimes: binaries::other_runtimes(&own),
+            other_runtimes: binaries::other_runtimes(&own, &fallback_bin),
         };
         let launch = Launch {
             binaries,
+            fallback_bin,
             config: home.join("config.toml"),
             log: home.join("containerd.log"),
             pid_file: home.join("containerd.pid"),
             level: if settings.debug { "info" } else { "warn" },
         };
-        sampan_pki::files::write_atomic(
-            &launch.config,
-            render_config(&config).as_bytes(),
-            sampan_pki::files::PRIVATE,
-        )
-        .map_err(|error| Error::file("write", &launch.config)(std::io::Error::other(error)))?;
+        write_config(&launch.config, &config)?;
+        let selector = RuntimeSelector::load(&settings.agent_dir, settings.default_runtime);
+        selector.observe(&launch.binaries);
         let lock_path = state.join(SUPERVISOR_LOCK);
         let lock = fs::File::create(&lock_path).and_then(|file| file.lock_shared().map(|()| file));
         Ok(Self {
             _lock: lock.map_err(Error::file("lock", &lock_path))?,
             registries: Arc::new(registries),
+            selector: Arc::new(selector),
+            config,
+            own_bin: own,
             launch,
             state,
             socket,
             snapshotter: snapshotter.to_owned(),
         })
+    }
+
+    /// Takes up the programs that are installed now, before containerd is restarted.
+    fn refresh(&mut self) -> Result<(), Error> {
+        if let Some(current) = self.launch.binaries.current() {
+            self.launch.binaries = current;
+        }
+        self.selector.observe(&self.launch.binaries);
+
+        let config = ContainerdConfig {
+            other_runtimes: binaries::other_runtimes(&self.own_bin, &self.launch.fallback_bin),
+            ..self.config.clone()
+        };
+        if config.other_runtimes != self.config.other_runtimes {
+            write_config(&self.launch.config, &config)?;
+            self.config = config;
+        }
+        Ok(())
     }
 
     /// Whether containerd confirms within the timeout that no container is running.
@@ -465,6 +496,12 @@ pub fn unsupervised(state: &Path) -> Option<i32> {
         .try_lock()
         .ok()?;
     process::listener_of(&state.join("containerd.sock"))
+}
+
+fn write_config(path: &Path, config: &ContainerdConfig) -> Result<(), Error> {
+    let text = render_config(config);
+    sampan_pki::files::write_atomic(path, text.as_bytes(), sampan_pki::files::PRIVATE)
+        .map_err(|error| Error::file("write", path)(std::io::Error::other(error)))
 }
 
 fn make_private(folder: &Path) -> Result<(), Error> {

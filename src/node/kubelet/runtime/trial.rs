@@ -1,25 +1,36 @@
-//! Finds out whether the managed runtime can start a sandbox at all. It reports itself ready without having tried.
+//! Finds out whether the managed runtime can start a sandbox at all, and whether crun can. It reports itself ready without
+//! having tried.
 
+use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use sampan_cri::runtime::v1::{
     LinuxPodSandboxConfig, LinuxSandboxSecurityContext, ListPodSandboxRequest, NamespaceMode,
     NamespaceOption, PodSandboxConfig, PodSandboxMetadata, PodSandboxState,
-    RemovePodSandboxRequest, RunPodSandboxRequest, StopPodSandboxRequest,
+    PodSandboxStatusRequest, RemovePodSandboxRequest, RunPodSandboxRequest, StopPodSandboxRequest,
 };
 use sampan_cri::{Error, Runtime};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+
+use super::binaries::{CRUN, RUNC};
+use super::selection::Status;
 
 /// No Pod can have this name. The kubelet ignores the sandbox, since it has no labels.
 const NAME: &str = "sampan:trial";
 /// How long a stop waits for a trial. One that is cut off leaves its sandbox until the next start.
 pub const STOP_GRACE: Duration = Duration::from_secs(5);
 
+/// For one sandbox in a trial of crun. A small board under load needs several seconds.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// A trial may become due while containerd restarts.
+const CONTAINERD_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 static RUNNING: Mutex<()> = Mutex::const_new(());
 
 /// To be awaited before the runtime is stopped.
-pub(super) async fn ended() {
+pub async fn ended() {
     drop(timeout(STOP_GRACE, RUNNING.lock()).await);
 }
 
@@ -56,8 +67,32 @@ fn remedy(reason: &str) -> &'static str {
 pub async fn try_sandbox(
     runtime: &Runtime,
     cgroup_parent: &str,
+    handler: &str,
 ) -> Result<Result<(), SandboxFailure>, Error> {
     let _running = RUNNING.lock().await;
+    let has_running_pod = remove_leftovers(runtime).await?;
+    if has_running_pod {
+        return Ok(Ok(()));
+    }
+
+    let request = RunPodSandboxRequest {
+        config: Some(config(cgroup_parent)),
+        runtime_handler: handler.to_owned(),
+    };
+    match runtime.run_pod_sandbox(request).await {
+        Ok(reply) => remove(runtime, reply.pod_sandbox_id).await.map(Ok),
+        Err(error) => {
+            // A runtime that has just exited is reported by its supervisor.
+            runtime
+                .list_pod_sandbox(ListPodSandboxRequest::default())
+                .await?;
+            Ok(Err(SandboxFailure::new(&crate::text::message(&error))))
+        }
+    }
+}
+
+/// Removes the sandboxes of trials that were cut off, and returns whether one of a Pod runs.
+async fn remove_leftovers(runtime: &Runtime) -> Result<bool, Error> {
     let mut has_running_pod = false;
     for sandbox in runtime
         .list_pod_sandbox(ListPodSandboxRequest::default())
@@ -74,24 +109,100 @@ pub async fn try_sandbox(
             has_running_pod |= sandbox.state() == PodSandboxState::SandboxReady;
         }
     }
-    if has_running_pod {
-        return Ok(Ok(()));
-    }
+    Ok(has_running_pod)
+}
 
-    let request = RunPodSandboxRequest {
-        config: Some(config(cgroup_parent)),
-        ..RunPodSandboxRequest::default()
+/// Tries the crun at `program`. It has failed only if it fails twice, and runc works in between: a full disk or a missing
+/// image says nothing about crun.
+pub(super) async fn try_crun(runtime: &Runtime, cgroup_parent: &str, program: &Path) -> Status {
+    let version = match crun_version(program).await {
+        Ok(version) => version,
+        Err(status) => return status,
     };
-    match runtime.run_pod_sandbox(request).await {
-        Ok(reply) => remove(runtime, reply.pod_sandbox_id).await.map(Ok),
-        Err(error) => {
-            // A runtime that has just exited is reported by its supervisor.
-            runtime
-                .list_pod_sandbox(ListPodSandboxRequest::default())
-                .await?;
-            Ok(Err(SandboxFailure::new(&crate::text::message(&error))))
+    let _running = RUNNING.lock().await;
+    let prepare = async {
+        while let Err(error) = remove_leftovers(runtime).await
+            && error
+                .code()
+                .is_none_or(|code| code == tonic::Code::Unavailable)
+        {
+            sleep(CONTAINERD_POLL_INTERVAL).await;
         }
+    };
+    // What this cannot achieve, the sandboxes below report.
+    _ = timeout(TIMEOUT, prepare).await;
+
+    if run_once(runtime, cgroup_parent, CRUN).await.is_ok() {
+        return Status::Passed(version);
     }
+    if let Err(failure) = run_once(runtime, cgroup_parent, RUNC).await {
+        return Status::Inconclusive(format!("runc fails too: {}", failure.reason));
+    }
+    match run_once(runtime, cgroup_parent, CRUN).await {
+        Ok(()) => Status::Passed(version),
+        Err(failure) => Status::Failed(failure.reason),
+    }
+}
+
+/// The version that crun prints, or else the result of its trial.
+async fn crun_version(program: &Path) -> Result<String, Status> {
+    let mut command = tokio::process::Command::new(program);
+    command
+        .arg("--version")
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let shown = format!("{} --version", program.display());
+    let output = match timeout(TIMEOUT, command.output()).await {
+        Ok(Ok(output)) => output,
+        Ok(Err(error)) => return Err(Status::Inconclusive(format!("{shown}: {error}"))),
+        Err(_) => return Err(Status::Inconclusive(format!("{shown} timed out"))),
+    };
+
+    let first_line = |bytes: &[u8]| {
+        let text = String::from_utf8_lossy(bytes);
+        text.lines().next().unwrap_or_default().to_owned()
+    };
+    if !output.status.success() {
+        let (status, message) = (output.status, first_line(&output.stderr));
+        return Err(Status::Failed(format!("{shown} ({status}): {message}")));
+    }
+    Ok(first_line(&output.stdout).replace("crun version ", ""))
+}
+
+/// Starts a sandbox, checks that it runs, and removes it.
+async fn run_once(
+    runtime: &Runtime,
+    cgroup_parent: &str,
+    handler: &str,
+) -> Result<(), SandboxFailure> {
+    let failure = |error: Error| SandboxFailure::new(&crate::text::message(&error));
+    let mut request = tonic::Request::new(RunPodSandboxRequest {
+        config: Some(config(cgroup_parent)),
+        runtime_handler: handler.to_owned(),
+    });
+    // The shim kills a runtime that hangs beyond the request's deadline. It comes second, so that ours gives the message.
+    request.set_timeout(TIMEOUT + Duration::from_secs(1));
+
+    let steps = async {
+        let reply = runtime.raw().run_pod_sandbox(request).await;
+        let reply = reply.map_err(|status| SandboxFailure::new(status.message()))?;
+        let id = reply.into_inner().pod_sandbox_id;
+        let query = PodSandboxStatusRequest {
+            pod_sandbox_id: id.clone(),
+            verbose: false,
+        };
+        let observed = runtime.pod_sandbox_status(query).await;
+        remove(runtime, id).await.map_err(failure)?;
+
+        match observed.map_err(failure)?.status {
+            Some(status) if status.state() == PodSandboxState::SandboxReady => Ok(()),
+            _ => Err(SandboxFailure::new("the trial container exited at once")),
+        }
+    };
+    timeout(TIMEOUT, steps).await.unwrap_or_else(|_| {
+        let message = format!("the trial container timed out after {TIMEOUT:?}");
+        Err(SandboxFailure::new(&message))
+    })
 }
 
 fn config(cgroup_parent: &str) -> PodSandboxConfig {
@@ -107,7 +218,8 @@ fn config(cgroup_parent: &str) -> PodSandboxConfig {
             name: NAME.to_owned(),
             uid: NAME.to_owned(),
             namespace: "kube-system".to_owned(),
-            attempt: 0,
+            // containerd reserves the name of a sandbox that hangs.
+            attempt: rand::random(),
         }),
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: cgroup_parent.to_owned(),

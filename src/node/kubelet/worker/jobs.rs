@@ -9,6 +9,7 @@ use crate::events::container_reference;
 use crate::objects::PodObjects;
 use crate::pod;
 use crate::qos;
+use crate::runtime::binaries::{CRUN, RUNC};
 use crate::runtime::features::{self, Feature};
 use crate::shim_groups::{ANNOTATION, Reservation};
 use crate::start::{sandbox_config, stop_container};
@@ -246,16 +247,25 @@ impl JobContext {
                 .await;
             pulled.map_err(|error| format!("sandbox image: {}", text::grpc(&error)))?;
         }
-        let runtime_handler = self.context.runtime_handler(&self.pod).await?;
-        self.prepare_user_namespace(&runtime_handler).await?;
-        let run = Box::pin(self.run_sandbox(attempt, runtime_handler));
+        let mut handler = self.context.runtime_handler(&self.pod).await?;
+        let may_share_shim = handler.is_empty() || handler == RUNC;
+        if handler.is_empty() {
+            handler.push_str(Box::pin(self.context.default_handler(&self.pod)).await);
+        }
+        self.prepare_user_namespace(&handler).await?;
+        let run = Box::pin(self.run_sandbox(attempt, &handler, may_share_shim));
         self.context.start_limit.run(run).await
     }
 
     /// The shim is reserved only now. If the founder of its group still waited for its turn, other Pods would give up
     /// on that group and start shims of their own.
-    async fn run_sandbox(&self, attempt: u32, runtime_handler: String) -> Result<String, String> {
-        let reservation = self.reserve_shim(&runtime_handler).await?;
+    async fn run_sandbox(
+        &self,
+        attempt: u32,
+        handler: &str,
+        may_share_shim: bool,
+    ) -> Result<String, String> {
+        let reservation = self.reserve_shim(handler, may_share_shim).await?;
         let group = reservation.as_ref().map(Reservation::name);
         let request = RunPodSandboxRequest {
             config: Some(sandbox_config(
@@ -265,10 +275,16 @@ impl JobContext {
                 attempt,
                 group,
             )?),
-            runtime_handler,
+            runtime_handler: handler.to_owned(),
         };
         let reply = self.context.runtime.run_pod_sandbox(request).await;
-        let id = reply.map_err(|error| text::grpc(&error))?.pod_sandbox_id;
+        let reply = reply.map_err(|error| text::grpc(&error));
+        if let Err(message) = &reply
+            && handler == CRUN
+        {
+            self.context.report_crun_failure(message);
+        }
+        let id = reply?.pod_sandbox_id;
         if self.context.shim_groups.pin(&id)
             && let Some(reservation) = reservation
         {
@@ -277,7 +293,11 @@ impl JobContext {
         Ok(id)
     }
 
-    async fn reserve_shim(&self, handler: &str) -> Result<Option<Reservation<'_>>, String> {
+    async fn reserve_shim(
+        &self,
+        handler: &str,
+        may_share: bool,
+    ) -> Result<Option<Reservation<'_>>, String> {
         let context = &self.context;
         let annotations = self.pod.metadata.annotations.as_ref();
         if context.settings.is_runtime_managed
@@ -286,6 +306,9 @@ impl JobContext {
             let message =
                 format!("{ANNOTATION} has no effect: the node chooses which Pods share a shim");
             self.warn("AnnotationIgnored", message);
+        }
+        if !may_share {
+            return Ok(None);
         }
         let groups = &context.shim_groups;
         let reserved = groups.reserve(&context.runtime, handler, pod::is_critical(&self.pod));

@@ -10,6 +10,7 @@ use crate::observe::{ExitContext, Observer};
 use crate::plan::{InFlightWork, Observed, ProbeState, StartFailure, Verdict, crash_key};
 use crate::pod::{self, WatchedVersion};
 use crate::probes::ProbeKind;
+use crate::runtime::selection::RuntimeSelector;
 use crate::state::{ContainerRun, RunState};
 use crate::status::CrashLoopDelay;
 use jiff::Timestamp;
@@ -33,6 +34,7 @@ pub(super) struct WorkerState {
     pub crash_loop_delay: CrashLoopDelay,
     pub observer: Observer,
     pub runtime_name: String,
+    pub runtime_selector: Option<Arc<RuntimeSelector>>,
     /// Passed to the observer.
     pub exit_context: ExitContext,
     /// The runtime state has been read at least once.
@@ -95,6 +97,10 @@ impl WorkerState {
             previous: &self.previous,
             runtime: &self.observer.state,
             runtime_name: &self.runtime_name,
+            avoids_crun: self
+                .runtime_selector
+                .as_deref()
+                .is_some_and(RuntimeSelector::avoids_crun),
             probes: &self.probes,
             failures: &self.failures,
             crashes: &self.crashes,
@@ -341,6 +347,7 @@ mod tests {
             ips: vec!["10.42.0.7".into()],
             host_network: false,
             shim_group: None,
+            is_on_crun: false,
         });
         let hash = pod::container_hash(&pod::find_container(&memory.pod, "side").unwrap().1);
         let run = ContainerRun {

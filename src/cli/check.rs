@@ -65,6 +65,10 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     if format::is_json(matches) {
         let mut json = problems::to_json(&list, &report);
         json["ok"] = (problems == 0).into();
+        if let Some(status) = &report.default_runtime {
+            json["defaultRuntime"] =
+                serde_json::json!({"name": status.runtime(), "reason": status.to_string()});
+        }
         format::show(matches, &json, &[]);
     } else {
         if print::is_terminal() {
@@ -76,6 +80,12 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             for subject in &report.passed {
                 print::say(format_args!("ok: {subject}"));
             }
+        }
+        if let Some(status) = &report.default_runtime {
+            colour::say(format_args!(
+                "ok: new Pods run on {}, because {status}",
+                status.runtime()
+            ));
         }
         report.findings.iter().for_each(colour::say);
         of_cluster.iter().for_each(colour::say);

@@ -192,6 +192,7 @@ mod tests {
         };
         let own = Report {
             passed: Vec::new(),
+            default_runtime: None,
             findings: vec![sampan_check::Finding {
                 subject: sampan_check::DISK_SPACE,
                 severity: sampan_check::Severity::Warning,

@@ -10,6 +10,7 @@ use sampan_config::{IsDisabled, Settings};
 use sampan_installer::runtime::PrivateRuntime;
 use sampan_kubelet::cgroup::{Hierarchy, RootFault};
 use sampan_kubelet::runtime::binaries;
+use sampan_kubelet::runtime::selection::Record;
 use sampan_netlink::nft::Family;
 use sampan_netlink::route::Connection;
 use sampan_network::forwarding::{Firewall, MDNS_GROUP, Obstacle, Port, Uplink, legacy};
@@ -65,6 +66,8 @@ pub(super) struct Clock {
 #[derive(Debug, Default)]
 pub(super) struct Node {
     pub(super) runtime_error: Option<String>,
+    /// The choice between crun and runc; `None` with an external runtime, and before the first start.
+    pub(super) selection: Option<Result<Record, String>>,
     pub(super) is_runtime_upgrade_interrupted: bool,
     /// `None` if no cgroups are mounted.
     pub(super) missing_controllers: Option<Vec<&'static str>>,
@@ -223,6 +226,7 @@ impl Node {
             .rfind(|mount| mount.mount_point == Path::new("/"));
         Self {
             runtime_error: runtime_error(settings),
+            selection: runtime_selection(settings),
             is_runtime_upgrade_interrupted: PrivateRuntime::of(&settings.data_dir).is_interrupted(),
             missing_controllers: missing,
             unmounted_controllers: unmounted,
@@ -243,6 +247,14 @@ fn has_cni_configuration() -> bool {
         let extension = path.extension().and_then(|one| one.to_str());
         matches!(extension, Some("conf" | "conflist" | "json"))
     })
+}
+
+fn runtime_selection(settings: &Settings) -> Option<Result<Record, String>> {
+    if settings.container_runtime_endpoint.is_some() {
+        return None;
+    }
+    let record = Record::read(&settings.agent_dir());
+    record.map_err(|error| error.to_string()).transpose()
 }
 
 fn runtime_error(settings: &Settings) -> Option<String> {

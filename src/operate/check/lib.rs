@@ -26,6 +26,7 @@ use facts::Facts;
 pub use disks::DiskScanner;
 pub use probes::ProbeSchedule;
 pub use probes::Probes;
+pub use sampan_kubelet::runtime::selection::Status as RuntimeStatus;
 pub use sampan_reasons::checks::Severity;
 pub use sites::ProbeScope;
 
@@ -60,6 +61,8 @@ pub struct Report {
     /// The subjects without a finding.
     pub passed: Vec<&'static str>,
     pub findings: Vec<Finding>,
+    /// Which OCI runtime new Pods get, and why; `None` if that is not known, or not Sampan's choice.
+    pub default_runtime: Option<RuntimeStatus>,
 }
 
 impl Report {

@@ -54,7 +54,11 @@ static CHECKS: &[(&str, Rule)] = &[
 ];
 
 pub(super) fn evaluate(facts: &Facts) -> Report {
-    let mut report = Report::default();
+    let selection = facts.node.as_ref().and_then(|node| node.selection.clone());
+    let mut report = Report {
+        default_runtime: selection.and_then(Result::ok).map(|record| record.status),
+        ..Report::default()
+    };
     for (subject, rule) in CHECKS {
         let Some(findings) = rule(facts) else {
             continue;
@@ -99,7 +103,24 @@ fn container_runtime(facts: &Facts) -> Outcome {
         "its upgrade was interrupted: restart sampan to roll it back, and then upgrade again";
     let node = facts.node.as_ref()?;
     let interrupted = node.is_runtime_upgrade_interrupted.then_some(INTERRUPTED);
-    Some([all(Error, &node.runtime_error), all(Warning, interrupted)].concat())
+    let fallback = match &node.selection {
+        Some(Ok(record)) if record.is_request_unmet() => Some(format!(
+            "--default-runtime=crun is set, but new Pods run on runc, because {}",
+            record.status
+        )),
+        Some(Err(error)) => Some(format!(
+            "{error}. Until you remove that file and restart sampan, the result of crun's trial is not stored"
+        )),
+        _ => None,
+    };
+    Some(
+        [
+            all(Error, &node.runtime_error),
+            all(Warning, interrupted),
+            all(Warning, fallback),
+        ]
+        .concat(),
+    )
 }
 
 pub(super) fn late_clock(clock: &Clock) -> Option<String> {

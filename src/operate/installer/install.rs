@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use sampan_config::settings::FlannelBackend;
+use sampan_config::settings::{DefaultRuntime, FlannelBackend};
 use sampan_config::{Role, Settings};
 use sampan_util::disk;
 
@@ -106,7 +106,13 @@ pub fn install(
         } else if previous_dir != data_dir {
             has_new_runtime = data_location::copy_runtime(&previous_dir, &data_dir, report)?;
         }
-        let added = packages::ensure_runtime(&data_dir.join("agent/bin"), report)?;
+        // dpkg holds its lock while our package's script runs. That package recommends crun itself.
+        let requested = if caller.contains_key("DPKG_MAINTSCRIPT_NAME") {
+            Some(DefaultRuntime::Runc)
+        } else {
+            settings.default_runtime
+        };
+        let added = packages::ensure_runtime(&data_dir, requested, report)?;
         manifest.packages.extend(added);
     }
     let manager = Manager::detect();

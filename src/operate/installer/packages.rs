@@ -3,7 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use sampan_config::settings::DefaultRuntime;
+
 use crate::programs::{self, capture, command};
+use crate::runtime::PrivateRuntime;
 use crate::{Error, Manager, Report};
 
 /// Each program with its package.
@@ -18,7 +21,21 @@ const BUSY_MESSAGES: [&str; 4] = [
 ];
 /// The automatic upgrades after the first boot of a small board can take this long.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// For a package that the node can do without.
+const OPTIONAL_BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How hard an installation tries.
+#[derive(Clone, Copy)]
+struct Effort {
+    refreshes: bool,
+    busy_timeout: Duration,
+}
+
+const REQUIRED: Effort = Effort {
+    refreshes: true,
+    busy_timeout: BUSY_TIMEOUT,
+};
 
 struct PackageManager {
     name: &'static str,
@@ -53,15 +70,36 @@ const MANAGERS: &[PackageManager] = &[
     plain("zypper", "--non-interactive install --no-recommends"),
 ];
 
-/// Installs what is missing of the runtime and returns those packages. The node also looks for it in `private_bin`.
-pub fn ensure_runtime(private_bin: &Path, report: Report) -> Result<Vec<String>, Error> {
-    let added = ensure(&RUNTIME, Some(private_bin), report)?;
+/// Installs what is missing of the runtime and returns those packages. `requested` is `--default-runtime`.
+pub fn ensure_runtime(
+    data_dir: &Path,
+    requested: Option<DefaultRuntime>,
+    report: Report,
+) -> Result<Vec<String>, Error> {
+    // The node also looks there.
+    let private_bin = data_dir.join("agent/bin");
+    let mut added = ensure(&RUNTIME, Some(&private_bin), REQUIRED, report)?;
     // Debian's package starts a daemon, which would only take memory: the node runs its own.
     if added.iter().any(|name| name == "containerd") && Manager::detect() == Manager::Systemd {
         report(match programs::run("systemctl disable --now containerd") {
             Ok(()) => "disabled the package's containerd service: sampan runs its own".to_owned(),
             Err(error) => format!("warning: {error}"),
         });
+    }
+
+    let wants_crun = match requested {
+        Some(runtime) => runtime == DefaultRuntime::Crun,
+        None => !PrivateRuntime::of(data_dir).has_run()?,
+    };
+    if wants_crun {
+        let effort = Effort {
+            refreshes: added.is_empty(),
+            busy_timeout: OPTIONAL_BUSY_TIMEOUT,
+        };
+        match ensure(&[("crun", "crun")], Some(&private_bin), effort, report) {
+            Ok(crun) => added.extend(crun),
+            Err(error) => report(format!("warning: Pods will run on runc: {error}")),
+        }
     }
     Ok(added)
 }
@@ -79,7 +117,7 @@ pub fn ensure_drbd(report: Report) -> Result<(), Error> {
 
 /// Installs the programs that are missing, and notes their packages for `sampan uninstall`.
 fn ensure_tools(tools: &[(&str, &str)], report: Report) -> Result<(), Error> {
-    let added = ensure(tools, None, report)?;
+    let added = ensure(tools, None, REQUIRED, report)?;
     if !added.is_empty()
         && let Some(mut manifest) = crate::Manifest::read()?
     {
@@ -92,6 +130,7 @@ fn ensure_tools(tools: &[(&str, &str)], report: Report) -> Result<(), Error> {
 fn ensure(
     tools: &[(&str, &str)],
     private_bin: Option<&Path>,
+    effort: Effort,
     report: Report,
 ) -> Result<Vec<String>, Error> {
     let missing: Vec<String> = tools
@@ -125,7 +164,8 @@ fn ensure(
     report(format!("installing {packages} with {}", manager.name));
     if let Some(Err(output)) = manager
         .refresh
-        .map(|refresh| when_free(|| run(refresh, &[]), report))
+        .filter(|_| effort.refreshes)
+        .map(|refresh| when_free(|| run(refresh, &[]), effort.busy_timeout, report))
     {
         // One broken repository fails the refresh, and may not be the one we need.
         report(format!(
@@ -140,14 +180,22 @@ fn ensure(
             return Err(Error::PackageConflict { packages, removed });
         }
     }
-    when_free(|| run(manager.install, &missing), report)
-        .map_err(|output| failed(output + hint(manager.name)))?;
+    when_free(
+        || run(manager.install, &missing),
+        effort.busy_timeout,
+        report,
+    )
+    .map_err(|output| failed(output + hint(manager.name)))?;
     Ok(missing)
 }
 
 /// Repeats a command while another process uses the package manager.
-fn when_free(run: impl Fn() -> Result<String, String>, report: Report) -> Result<String, String> {
-    let deadline = Instant::now() + BUSY_TIMEOUT;
+fn when_free(
+    run: impl Fn() -> Result<String, String>,
+    timeout: Duration,
+    report: Report,
+) -> Result<String, String> {
+    let deadline = Instant::now() + timeout;
     let is_busy = |line: &&str| BUSY_MESSAGES.iter().any(|message| line.contains(message));
     let mut is_reported = false;
     loop {

@@ -387,7 +387,7 @@ impl Migration {
             lock.map_err(|error| Error::file("use", &self.data_dir)(std::io::Error::other(error)))?;
         if !self.settings.disable_agent && self.settings.container_runtime_endpoint.is_none() {
             // The machine's DNS server may be one of k3s's Pods.
-            sampan_installer::ensure_runtime(&self.data_dir.join("agent/bin"), say)?;
+            sampan_installer::ensure_runtime(&self.data_dir, self.settings.default_runtime, say)?;
         }
         let staged = Staged::create(&self.data_dir, lock)?;
         if !self.images.images.is_empty() {

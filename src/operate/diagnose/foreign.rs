@@ -47,8 +47,9 @@ pub(crate) enum Sign {
     Other,
 }
 
-/// Before the useful part of runc's errors.
-pub(crate) const RUNC_PREFIX: &str = "container process: ";
+/// Before the useful part of runc's errors, and of crun's.
+pub(crate) const RUNTIME_PREFIXES: [&str; 2] =
+    ["container process: ", "OCI runtime create failed: "];
 
 /// The signals that end a program. It then has the exit code 128 plus the signal's number.
 const SIGNALS: [(i64, &str); 13] = [

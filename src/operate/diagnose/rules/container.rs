@@ -535,9 +535,9 @@ pub(super) fn cannot_start(reader: &Reader<'_>, pod: &Value) -> Outcome {
             ),
             None => return None,
         };
-        let detail = message
-            .rsplit(foreign::RUNC_PREFIX)
-            .next()
+        let detail = foreign::RUNTIME_PREFIXES
+            .iter()
+            .find_map(|prefix| Some(message.rsplit_once(prefix)?.1))
             .unwrap_or(message);
         // The runtime quotes the command, or a variable.
         let cause = format!("{} cannot start: {}", container.title(), private(detail));

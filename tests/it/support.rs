@@ -155,6 +155,11 @@ pub fn long() -> bool {
     std::env::var("SAMPAN_TEST_LONG").is_ok_and(|value| value == "1")
 }
 
+/// Whether the nodes are to run on crun, as in the slice `crun`.
+pub fn on_crun() -> bool {
+    std::env::var("SAMPAN_TEST_RUNTIME").is_ok_and(|value| value == "crun")
+}
+
 /// The seed of a test's random choices: `SAMPAN_TEST_SEED`, which `tests/run --long` draws anew, or else the fixed one.
 pub fn seed_or(fixed: u64) -> u64 {
     let given = std::env::var("SAMPAN_TEST_SEED");

@@ -5,6 +5,7 @@
 
 mod claims;
 mod controllers;
+mod crun;
 mod devices;
 mod docker;
 mod external_volumes;

@@ -348,6 +348,41 @@ fn installs_an_openrc_service() {
 }
 
 #[test]
+fn crun_is_added_for_a_new_node_or_on_request_and_may_be_missing() {
+    const INSTALL: &str = "apt-get install -y -qq --no-install-recommends --no-remove crun";
+    let machine = Machine::new("crun");
+    machine.shell("rm /usr/local/sbin/crun");
+    machine.hide("crun");
+    machine.hide("rc-service");
+    let data = &machine.data_dir;
+    let install = |option: &str| {
+        let mut command = machine.install(&["server", &format!("--data-dir={data}"), option]);
+        let said = run(command.env("SAMPAN_SKIP_START", "1"));
+        (machine.calls().iter().any(|call| call == INSTALL), said)
+    };
+
+    machine.fake(
+        "apt-get",
+        "echo 'E: Unable to locate package crun' >&2; exit 100",
+    );
+    assert!(!install("--default-runtime=runc").0);
+    let (is_tried, said) = install("--default-runtime=");
+    assert!(
+        is_tried && said.contains("warning: Pods will run on runc"),
+        "{said}"
+    );
+
+    machine.fake("apt-get", "");
+    machine.shell(&format!(
+        "install -D /dev/null {data}/agent/containerd/root/io.containerd.metadata.v1.bolt/meta.db"
+    ));
+    assert!(!install("--default-runtime=").0);
+    assert!(install("--default-runtime=crun").0);
+    let would = run(&mut machine.sampan(&["uninstall", "--dry-run"]));
+    assert!(would.contains("kept: the packages crun"), "{would}");
+}
+
+#[test]
 fn packages_come_from_the_distribution_and_none_is_removed() {
     const ROWS: &[(&str, &str)] = &[
         (

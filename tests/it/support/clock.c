@@ -136,7 +136,7 @@ static void keep_restic_cache(char **arguments) {
 __attribute__((constructor)) static void start(int count, char **arguments) {
     const char *program = program_invocation_short_name;
     /* It becomes a container, and those keep the real time. */
-    if (strncmp(program, "runc", 4) == 0) return;
+    if (strncmp(program, "runc", 4) == 0 || strncmp(program, "crun", 4) == 0) return;
 
     int file = open(OFFSET_FILE, O_RDONLY | O_CLOEXEC);
     offset = mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);

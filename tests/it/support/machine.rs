@@ -24,6 +24,8 @@ done
 for place in /run /var/lib /var/log; do mount -t tmpfs sampan-test "$place"; done
 # As an init system would; the mounts were made private above, so nothing propagates to the host.
 mount --make-rshared /
+# As tests/tools/wrappers/crun, for commands with a PATH of their own.
+install -D /bin/false /usr/local/sbin/crun
 rm -f /etc/resolv.conf
 echo "nameserver 10.97.0.1" >/etc/resolv.conf
 ip link set lo up

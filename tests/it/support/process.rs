@@ -10,10 +10,12 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::netns::Namespace;
-use super::{Scratch, api, eventually, run, tools};
+use super::{Scratch, api, eventually, on_crun, run, tools};
 
 /// How full the disk of the machine is, is not what is tested.
 pub const ANY_DISK: &str = "--kubelet-arg=eviction-hard=nodefs.available<1%";
+/// A file of this name beside the data directory lets a node use runc although the tests run on crun.
+pub const MAY_USE_RUNC: &str = "may-use-runc";
 pub const ADMIN_TOKEN: &str = "admin-token";
 const TOKENS: &str = "admin-token,admin,admin-uid,\"system:masters\"\nalice-token,alice,alice-uid,\"dev\"\nbob-token,bob,bob-uid\n";
 
@@ -201,6 +203,15 @@ impl Sampan {
         self.child.wait().unwrap();
     }
 
+    /// The node's record, if it shows a fall back to runc that would let a run on crun pass without having tested it.
+    fn unexpected_fallback(&self) -> Option<String> {
+        if !on_crun() || self.data_dir.with_file_name(MAY_USE_RUNC).exists() {
+            return None;
+        }
+        let record = std::fs::read_to_string(self.data_dir.join("agent/default-runtime.json")).ok();
+        record.filter(|text| !text.contains(r#"{"passed":"#) && !text.contains(r#""pending""#))
+    }
+
     pub fn tail(&self) -> String {
         let text = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
@@ -213,6 +224,16 @@ impl Drop for Sampan {
         if std::thread::panicking() {
             eprintln!("--- the end of {}:\n{}", self.log.display(), self.tail());
         }
+        let fallback = self.unexpected_fallback();
+        self.end();
+        if !std::thread::panicking() {
+            assert_eq!(fallback, None, "the node did not run on crun");
+        }
+    }
+}
+
+impl Sampan {
+    fn end(&mut self) {
         if let Ok(None) = self.child.try_wait() {
             let pid = self.child.id().to_string();
             // A graceful end; what stays behind goes with the scratch directory.

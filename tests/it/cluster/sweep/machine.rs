@@ -61,6 +61,8 @@ impl Workspace {
         machine.write("/etc/group", "root:x:0:\n");
         machine.write("/etc/hosts", "127.0.0.1 localhost\n");
         machine.write("/etc/resolv.conf", "nameserver 10.97.0.1\n");
+        let crun = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tools/wrappers/crun");
+        fs::copy(crun, machine.path("/usr/local/bin/crun")).unwrap();
 
         for (name, path) in [
             ("installed", EXECUTABLE),

@@ -143,11 +143,12 @@ pub(super) fn refusals(scene: &Scene<'_>) {
         "Failed",
         "Warning Error: container has runAsNonRoot and image will run as root",
     );
-    scene.event(
-        "no-program",
-        "Failed",
-        "stat /nothing: no such file or directory",
-    );
+    let missing = if crate::support::on_crun() {
+        "`/nothing` not found"
+    } else {
+        "stat /nothing: no such file or directory"
+    };
+    scene.event("no-program", "Failed", missing);
     scene.until_has(
         "pod/no-program",
         "{.status.containerStatuses[0].state.waiting.reason} {.status.containerStatuses[0].lastState.terminated.reason}",

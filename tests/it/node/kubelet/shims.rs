@@ -13,7 +13,7 @@ use crate::support::{eventually, run};
 const GROUP: &str = "io.containerd.runc.v2.group";
 
 /// Each running copy of the Pod's container with its shim, found by the variable that names it.
-fn copies(scene: &Scene<'_>, pod: &str) -> Vec<(u32, u32)> {
+pub(super) fn copies(scene: &Scene<'_>, pod: &str) -> Vec<(u32, u32)> {
     let mark = format!("MARK={}-{pod}", scene.namespace());
     let marked = |pid: u32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
@@ -37,7 +37,7 @@ fn copies(scene: &Scene<'_>, pod: &str) -> Vec<(u32, u32)> {
         .collect()
 }
 
-fn shim(scene: &Scene<'_>, pod: &str) -> u32 {
+pub(super) fn shim(scene: &Scene<'_>, pod: &str) -> u32 {
     copies(scene, pod)
         .first()
         .expect("a shim runs the container")
@@ -69,7 +69,7 @@ fn stray(scene: &Scene<'_>, pod: &str) -> Ended {
     process
 }
 
-fn start(scene: &Scene<'_>, name: &str, metadata: &str, spec: &str) {
+pub(super) fn start(scene: &Scene<'_>, name: &str, metadata: &str, spec: &str) {
     let mark = format!(
         ", env: [{{name: MARK, value: {}-{name}}}]",
         scene.namespace()
@@ -78,7 +78,7 @@ fn start(scene: &Scene<'_>, name: &str, metadata: &str, spec: &str) {
     scene.pod_with(name, metadata, &format!("{spec}{container}"));
 }
 
-fn restarts(scene: &Scene<'_>, pod: &str, count: &str) {
+pub(super) fn restarts(scene: &Scene<'_>, pod: &str, count: &str) {
     let path = "{.status.containerStatuses[0].restartCount}";
     scene.until_is(&format!("pod/{pod}"), path, count);
     scene.until("the container runs", || {

@@ -125,6 +125,7 @@ impl Machine {
             .args(["--mount", "--net", "--", program])
             .env_remove("SAMPAN_TEST_TOOLS")
             .env_remove("SAMPAN_TEST_LONG")
+            .env_remove("SAMPAN_TEST_RUNTIME")
             .env("SAMPAN_KUBECTL_URL", format!("{WEB_URL}/kubernetes"))
             .env("SAMPAN_SKIP_KUBECTL", "1");
         for name in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {

@@ -27,6 +27,9 @@ from pathlib import Path
 
 NODE, GATEWAY, WEB, PAUSE = "10.97.1.1", "10.97.1.254", "sampan.test/web:1", "sampan.test/pause:1"
 PEERS = ["kine", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy"]
+# Which part of a system a program is, by its name. All others, such as Sampan and dockerd, are its "daemons".
+PART_OF = {"containerd": "containerd", "containerd-shim-runc-v2": "shims", "conmon": "shims", "pause": "pause", "busybox": "pause",
+           "docker-proxy": "proxies"}
 HTTPD = "/busybox httpd -f -h /etc -p 8080"
 # A kubelet writes these, and no namespace covers them. It finds plain files that already have its values.
 KERNEL = {"vm/overcommit_memory": 1, "vm/panic_on_oom": 0, "kernel/panic": 10, "kernel/panic_on_oops": 1,
@@ -96,6 +99,8 @@ def prepare(work):
 
 
 class Machine:
+    libraries = []  # directories of shared libraries that are not installed
+
     def __init__(self, work):
         self.work, self.disk, self.holder, self.connection = work, work / self.name, None, None
         self.lan = os.open("/proc/self/ns/net", os.O_RDONLY)
@@ -126,7 +131,9 @@ class Machine:
             self.run(f"mkdir {at}; mount -t cgroup -o {kind.replace('name=', 'none,name=')} cgroup {at}")
         for path, value in {**KERNEL, "kernel/random/boot_id": uuid.uuid4()}.items():
             self.run(f"f=$(mktemp -p /run); echo {value} >$f; mount --bind $f /proc/sys/{path}")
-        self.run("mount --make-rshared /")
+        if self.libraries:
+            self.run(f"ldconfig -X {' '.join(self.libraries)}")
+        self.run("mount -t tmpfs shm /dev/shm; mount --make-rshared /")
         self.init = next(pid for pid in self.pids() if pid != self.holder.pid)
 
     def power_off(self):
@@ -142,13 +149,17 @@ class Machine:
     def discard(self):
         self.power_off()
         for log in glob.glob(f"{self.disk}/log/*.log") if "KEEP_LOGS" in os.environ else ():
-            shutil.copy(log, os.environ["KEEP_LOGS"])
-        sh(f"umount -l {self.disk}; rm {self.disk}.img")
+            shutil.copy(log, Path(os.environ["KEEP_LOGS"], f"{self.name}-{Path(log).name}"))
+        sh(f"umount -l {self.disk}; rm {self.disk}.img; rmdir {self.disk}")
 
     def run(self, script):
         self.holder.stdin.write(f"{{ {script}\n}} >&2 </dev/null; echo\n")
         if not self.holder.stdout.readline():
             sys.exit(f"failed: {script}\n" + (self.disk / "log/machine.log").read_text()[-500:])
+
+    def output(self, script):
+        self.run(f"{{ {script}\n}} >/run/output")
+        return proc(self.init, "root/run/output").strip()
 
     def daemon(self, command):
         words = command.split()
@@ -171,6 +182,17 @@ class Machine:
         conditions = self.api("GET", "/api/v1/nodes/n1")["status"]["conditions"]
         return any((c["type"], c["status"]) == ("Ready", "True") for c in conditions) and self.api("GET", CORE + "serviceaccounts/default")
 
+    def write_out(self):
+        """Brings everything to the disk. Sampan holds Leases and Events back for five minutes, or until another write."""
+        self.api("POST", CORE + "configmaps", {"metadata": {"generateName": "mark-"}})
+        sh(f"sync -f {self.disk}")
+
+    def runtimes(self):
+        """The OCI runtimes that hold the state of a running container, whatever was configured. Each has its own file for that."""
+        files = {"runc": ("state.json", "init_process_pid"), "crun": ("status", "process-start-time")}
+        return [runtime for runtime, (name, key) in files.items()
+                if self.output(f"find /run /var/ -xdev -type f -name {name} -exec grep -l {key} {{}} + || true")]
+
     def pids(self):
         return {int(pid) for file in self.groups["pids"].rglob("cgroup.procs") for pid in file.read_text().split()}
 
@@ -181,8 +203,7 @@ class Machine:
             words = proc(pid, "cmdline").split("\0")
             name = Path(words[0]).name
             if name:
-                found[pid] = ("apps" if "httpd" in words else "pause" if name in ("pause", "busybox") else "shims" if "-shim" in name
-                              else "containerd" if name == "containerd" else "Kubernetes"), name
+                found[pid] = "apps" if "httpd" in words else PART_OF.get(name, "daemons"), name
         return found
 
     def counters(self):
@@ -207,7 +228,7 @@ class Sampan(Machine):
 
 
 class Upstream(Machine):
-    name = "upstream"
+    name, programs = "upstream", ["kubelet", "kine", "containerd"]
 
     def install(self):
         home = self.disk / "lib"
@@ -262,6 +283,14 @@ class Upstream(Machine):
         self.daemon(f"kubelet --config=kubelet.json --kubeconfig=kubelet.conf --node-ip={NODE}")
         self.daemon("""kube-proxy --kubeconfig=kube-proxy.conf --proxy-mode=iptables --cluster-cidr=10.42.0.0/16
             --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0s --conntrack-tcp-timeout-close-wait=0s""")
+
+
+class UpstreamOnEtcd(Upstream):
+    programs = ["kubelet", "etcd", "containerd"]
+
+    def start_store(self):
+        self.daemon("etcd")
+        return "http://127.0.0.1:2379"
 
 
 def proc(pid, name):

@@ -1,12 +1,15 @@
 //! The pods behind a Service; shared by the EndpointSlice and Endpoints controllers.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort, ServiceSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sampan_client::{Change, Lister, ObjectKey};
 
+use crate::index::Index;
 use crate::labels::selector_of_map;
 use crate::pods;
 
@@ -34,11 +37,19 @@ pub(crate) fn has_selector(spec: &ServiceSpec) -> bool {
     spec.selector.as_ref().is_some_and(|map| !map.is_empty())
 }
 
-/// Hot path: called for every Service on every pod change.
-fn selects(spec: &ServiceSpec, pod: &Pod) -> bool {
-    let labels = pod.metadata.labels.as_ref();
-    let has = |(key, value)| labels.is_some_and(|labels| labels.get(key) == Some(value));
-    has_selector(spec) && spec.selector.iter().flatten().all(has)
+/// Labels, or a selector, as terms of an index.
+fn terms(metadata: &ObjectMeta, labels: Option<&BTreeMap<String, String>>) -> Vec<ObjectKey> {
+    let namespace = metadata.namespace.as_deref().unwrap_or_default();
+    let labels = labels.into_iter().flatten();
+    labels
+        .map(|(key, value)| ObjectKey::new(namespace, format!("{key}={value}")))
+        .collect()
+}
+
+/// What a pod's labels must all include for the Service to select it.
+pub(crate) fn selector_terms(service: &Service) -> Vec<ObjectKey> {
+    let selector = selecting_spec(service).and_then(|spec| spec.selector.as_ref());
+    terms(&service.metadata, selector)
 }
 
 pub(crate) fn is_headless(spec: &ServiceSpec) -> bool {
@@ -149,11 +160,18 @@ pub(crate) fn selected(service: &Service, pods: &Lister<Pod>) -> Vec<Arc<Pod>> {
 }
 
 /// The Services that select or selected the pod, if the change can affect their endpoints.
-pub(crate) fn services_of(change: &Change<Pod>, services: &Lister<Service>) -> Vec<ObjectKey> {
-    pods::selectors_of(change, matters, services, |service, states| {
-        let spec = selecting_spec(service);
-        spec.is_some_and(|spec| states.iter().any(|pod| selects(spec, pod)))
-    })
+/// `services` is indexed by [`selector_terms`].
+pub(crate) fn services_of(change: &Change<Pod>, services: &Index<Service>) -> Vec<ObjectKey> {
+    match change {
+        Change::Applied {
+            old: Some(old),
+            new,
+        } if !matters(old, new) => Vec::new(),
+        _ => change
+            .states()
+            .flat_map(|pod| services.within(&terms(&pod.metadata, pod.metadata.labels.as_ref())))
+            .collect(),
+    }
 }
 
 /// Whether a Service's endpoints can differ between the two states of a pod.
@@ -180,18 +198,37 @@ fn matters(old: &Pod, new: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use sampan_client::testing::FakeServer;
     use serde_json::json;
 
     use super::*;
-    use crate::fixtures::object;
+    use crate::fixtures::{context, object};
 
-    #[test]
-    fn a_pod_is_selected_by_all_labels_and_never_by_none() {
-        let pod: Pod = object(json!({"metadata": {"labels": {"app": "web", "tier": "front"}}}));
-        let spec = |selector| object::<ServiceSpec>(json!({"selector": selector}));
-        assert!(selects(&spec(json!({"app": "web"})), &pod));
-        assert!(!selects(&spec(json!({"app": "web", "tier": "back"})), &pod));
-        assert!(!selects(&spec(json!({})), &pod));
+    #[tokio::test]
+    async fn a_pod_is_selected_by_all_labels_and_never_by_none() {
+        let server = FakeServer::new();
+        for (namespace, name, selector) in [
+            ("a", "one", json!({"app": "web"})),
+            ("a", "both", json!({"app": "web", "tier": "front"})),
+            ("a", "half", json!({"app": "web", "tier": "back"})),
+            ("a", "none", json!({})),
+            ("b", "elsewhere", json!({"app": "web"})),
+        ] {
+            let metadata = json!({"namespace": namespace, "name": name});
+            let service = json!({"metadata": metadata, "spec": {"selector": selector}});
+            let service: Service = object(service);
+            assert!(server.client().create(&service).await.is_ok());
+        }
+        let services = context(&server).informers.lister::<Service>();
+        services.synced().await;
+        let index = Index::new(services, selector_terms);
+
+        let labels = json!({"app": "web", "tier": "front"});
+        let pod: Pod = object(json!({"metadata": {"namespace": "a", "labels": labels}}));
+        assert_eq!(
+            services_of(&Change::Deleted(Arc::new(pod)), &index),
+            [ObjectKey::new("a", "both"), ObjectKey::new("a", "one")]
+        );
     }
 
     #[test]

@@ -17,10 +17,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::runtime::{
     Action, Controller, EventNote, ObjectQuery, Plan, Watches, WriteMode,
 };
-use sampan_client::volume_claims::claims_of;
 use sampan_client::{Change, Lister, ObjectKey};
 use serde_json::{Value, json};
 
+use crate::index::Index;
 use crate::{Settings, owner, pods};
 
 /// The claim and the volume reference each other.
@@ -54,11 +54,11 @@ fn volume_of(claim: &PersistentVolumeClaim) -> Option<&str> {
     (!name.is_empty()).then_some(name)
 }
 
-fn claim_of(volume: &PersistentVolume) -> Option<&ObjectReference> {
+pub(crate) fn claim_of(volume: &PersistentVolume) -> Option<&ObjectReference> {
     volume.spec.as_ref()?.claim_ref.as_ref()
 }
 
-fn key_of(reference: &ObjectReference) -> ObjectKey {
+pub(crate) fn key_of(reference: &ObjectReference) -> ObjectKey {
     ObjectKey::new(
         reference.namespace.clone().unwrap_or_default(),
         reference.name.clone().unwrap_or_default(),
@@ -74,27 +74,39 @@ fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     })
 }
 
-/// The unbound claims, which a change to a volume or a class may unblock.
-fn waiting(claims: &Lister<PersistentVolumeClaim>) -> Vec<ObjectKey> {
-    let all = claims.list(None);
-    let waiting = all
-        .iter()
-        .filter(|claim| !has(&claim.metadata, BIND_COMPLETED));
-    waiting
-        .map(|claim| ObjectKey::of(&claim.metadata))
-        .collect()
+/// In an index, the term of volumes that name no claim and of claims that are not bound.
+fn unbound() -> ObjectKey {
+    ObjectKey::default()
+}
+
+/// Volumes by the claim that they name.
+fn index_volumes(watches: &mut Watches<'_>) -> Index<PersistentVolume> {
+    Index::new(watches.reads::<PersistentVolume>(), |volume| {
+        vec![claim_of(volume).map_or_else(unbound, key_of)]
+    })
+}
+
+/// The claims of a Pod that has no node yet.
+fn awaited_claims(pod: &Pod) -> Vec<ObjectKey> {
+    if pods::node_name(pod).is_empty() {
+        pods::claim_keys(pod)
+    } else {
+        Vec::new()
+    }
 }
 
 pub struct ClaimBinder {
     claims: Lister<PersistentVolumeClaim>,
     volumes: Lister<PersistentVolume>,
+    volumes_by_claim: Index<PersistentVolume>,
     classes: Lister<StorageClass>,
-    pods: Lister<Pod>,
+    /// Unscheduled Pods by their claims.
+    consumers: Index<Pod>,
 }
 
 pub struct ObservedClaim {
     claim: Arc<PersistentVolumeClaim>,
-    /// The volume that the claim names, or all volumes if it names none.
+    /// The volume that the claim names, or else those that name this claim or none.
     volumes: Vec<Arc<PersistentVolume>>,
     classes: Vec<Arc<StorageClass>>,
     /// Names of pods that use the claim and have no node yet.
@@ -111,20 +123,28 @@ impl Controller<Settings> for ClaimBinder {
     type Observed = ObservedClaim;
 
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
-        let claims = watches.primary::<PersistentVolumeClaim>();
-        let (for_volumes, for_classes) = (claims.clone(), claims.clone());
+        let volumes_by_claim = index_volumes(watches);
+        let consumers = Index::new(watches.reads::<Pod>(), awaited_claims);
+        watches.mapped::<Pod>(keys_of_pod);
+
+        // A change to a volume or a class may unblock the unbound claims.
+        let waiting = Index::new(watches.reads::<PersistentVolumeClaim>(), |claim| {
+            Vec::from_iter((!has(&claim.metadata, BIND_COMPLETED)).then(unbound))
+        });
+        let for_classes = waiting.clone();
         Self {
-            claims,
+            claims: watches.primary(),
             volumes: watches.mapped::<PersistentVolume>(move |change| {
                 let references = change.states().filter_map(|volume| claim_of(volume));
                 let mut keys: Vec<ObjectKey> = references.map(key_of).collect();
                 if claim_of(change.object()).is_none() {
-                    keys.extend(waiting(&for_volumes));
+                    keys.extend(waiting.keys(&[unbound()]));
                 }
                 keys
             }),
-            classes: watches.mapped::<StorageClass>(move |_| waiting(&for_classes)),
-            pods: watches.mapped::<Pod>(keys_of_pod),
+            classes: watches.mapped::<StorageClass>(move |_| for_classes.keys(&[unbound()])),
+            volumes_by_claim,
+            consumers,
         }
     }
 
@@ -132,20 +152,14 @@ impl Controller<Settings> for ClaimBinder {
         let claim = self.claims.get_key(key)?;
         let volumes = match volume_of(&claim) {
             Some(name) => self.volumes.get(None, name).into_iter().collect(),
-            None => self.volumes.list(None),
+            None => self.volumes_by_claim.objects(&[key.clone(), unbound()]),
         };
-        let mut consumers = Vec::new();
-        if volume_of(&claim).is_none() {
-            let pods = self.pods.list(key.namespace()).into_iter();
-            let waiting = pods.filter(|pod| pods::node_name(pod).is_empty());
-            let users = waiting.filter(|pod| claims_of(pod).contains(&key.name));
-            consumers.extend(users.map(|pod| owner::name(&pod.metadata).to_owned()));
-        }
+        let consumers = self.consumers.keys(std::slice::from_ref(key));
         Some(ObservedClaim {
             claim,
             volumes,
             classes: self.classes.list(None),
-            consumers,
+            consumers: consumers.into_iter().map(|pod| pod.name).collect(),
         })
     }
 
@@ -167,17 +181,10 @@ impl Controller<Settings> for ClaimBinder {
 
 /// The claims of a new, unscheduled pod: they may be waiting for their first consumer.
 fn keys_of_pod(change: &Change<Pod>) -> Vec<ObjectKey> {
-    let Change::Applied { old: None, new } = change else {
-        return Vec::new();
-    };
-    if !pods::node_name(new).is_empty() {
-        return Vec::new();
+    match change {
+        Change::Applied { old: None, new } => awaited_claims(new),
+        _ => Vec::new(),
     }
-    let namespace = new.metadata.namespace.clone().unwrap_or_default();
-    let claims = claims_of(new).into_iter();
-    claims
-        .map(|claim| ObjectKey::new(namespace.clone(), claim))
-        .collect()
 }
 
 /// The event for a pending `WaitForFirstConsumer` claim.
@@ -456,22 +463,11 @@ impl Controller<Settings> for VolumeBinder {
     type Observed = ObservedVolume;
 
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
-        let volumes = watches.primary::<PersistentVolume>();
-        let known = volumes.clone();
+        let by_claim = index_volumes(watches);
         Self {
-            volumes,
+            volumes: watches.primary(),
             claims: watches.mapped::<PersistentVolumeClaim>(move |change| {
-                let claim = &change.object().metadata;
-                let names = |volume: &Arc<PersistentVolume>| {
-                    let reference = claim_of(volume);
-                    reference
-                        .is_some_and(|it| it.name == claim.name && it.namespace == claim.namespace)
-                };
-                let all = known.list(None);
-                let concerned = all.iter().filter(|volume| names(volume));
-                concerned
-                    .map(|volume| ObjectKey::of(&volume.metadata))
-                    .collect()
+                by_claim.keys(&[ObjectKey::of(&change.object().metadata)])
             }),
         }
     }

@@ -16,6 +16,7 @@ use sampan_client::{Change, Lister, ObjectKey, json};
 use serde_json::json;
 
 use crate::backends::{self, Family};
+use crate::index::Index;
 use crate::{Settings, owner, pods};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -68,10 +69,10 @@ impl Controller<Settings> for EndpointsController {
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
         let deleted = Arc::new(DeletedServices::default());
         let noted = Arc::clone(&deleted);
+        let selectors = Index::new(watches.reads(), backends::selector_terms);
         let services = watches.mapped::<Service>(move |change| vec![noted.note(change)]);
-        let known = services.clone();
         Self {
-            pods: watches.mapped::<Pod>(move |change| backends::services_of(change, &known)),
+            pods: watches.mapped::<Pod>(move |change| backends::services_of(change, &selectors)),
             endpoints: watches.primary::<Endpoints>(),
             services,
             deleted,

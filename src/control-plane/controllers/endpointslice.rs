@@ -21,6 +21,7 @@ use sampan_types::keys;
 use serde_json::{Value, json};
 
 use crate::backends::{self, Family};
+use crate::index::Index;
 use crate::{Settings, owner, pods};
 
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -53,9 +54,9 @@ impl Controller<Settings> for EndpointSliceController {
     type Observed = Observed;
 
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
+        let selectors = Index::new(watches.reads(), backends::selector_terms);
         let services = watches.primary::<Service>();
-        let known = services.clone();
-        let pods = watches.mapped::<Pod>(move |change| backends::services_of(change, &known));
+        let pods = watches.mapped::<Pod>(move |change| backends::services_of(change, &selectors));
         let known = services.clone();
         let nodes = watches.mapped::<Node>(move |change| services_of_node(change, &known));
         let slices = watches.mapped::<EndpointSlice>(|change| {

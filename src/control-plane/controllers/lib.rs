@@ -26,6 +26,7 @@ pub mod expansion;
 mod fixtures;
 pub mod garbage;
 mod history;
+mod index;
 pub mod job;
 pub mod labels;
 pub mod legacytoken;

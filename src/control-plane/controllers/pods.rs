@@ -306,6 +306,15 @@ pub(crate) fn selectors_of<K: Resource>(
     selecting.map(|one| ObjectKey::of(one.metadata())).collect()
 }
 
+/// The PersistentVolumeClaims that the pod mounts.
+pub(crate) fn claim_keys(pod: &Pod) -> Vec<ObjectKey> {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let claims = sampan_client::volume_claims::claims_of(pod).into_iter();
+    claims
+        .map(|claim| ObjectKey::new(namespace, claim))
+        .collect()
+}
+
 /// How many of these pods are active on each node.
 pub fn active_by_node<'a>(pods: impl IntoIterator<Item = &'a Arc<Pod>>) -> HashMap<String, usize> {
     let mut crowd = HashMap::new();

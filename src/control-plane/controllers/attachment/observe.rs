@@ -15,8 +15,9 @@ use sampan_types::keys;
 use sampan_util::Clock;
 
 use super::{Observed, Volume, in_use, reported};
+use crate::index::Index;
 use crate::protection::uses;
-use crate::{nodes, owner, pods};
+use crate::{binder, nodes, owner, pods};
 
 const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
@@ -79,11 +80,23 @@ impl AttachmentSources {
         let users = ClaimUsers::default();
         let [of_pods, of_claims, of_volumes, of_drivers, waiting] =
             std::array::from_fn(|_| users.clone());
+        // A reconcile reads all of a node's Pods with claims, so only changes that involve a CSI volume cause one.
+        let csi = Index::new(watches.reads::<PersistentVolume>(), claim_of_csi_volume);
+        let csi_of_pods = csi.clone();
         Self {
             nodes: watches.mapped(keys_of_node),
-            pods: watches.mapped(move |change| of_pods.see(change)),
-            claims: watches.mapped(move |_| of_claims.nodes()),
-            volumes: watches.mapped(move |_| of_volumes.nodes()),
+            pods: watches.mapped::<Pod>(move |change| {
+                let nodes = of_pods.see(change);
+                let claims = pods::claim_keys(change.object());
+                only_if(!csi_of_pods.keys(&claims).is_empty(), nodes)
+            }),
+            claims: watches.mapped::<PersistentVolumeClaim>(move |change| {
+                let claim = ObjectKey::of(&change.object().metadata);
+                only_if(!csi.keys(&[claim]).is_empty(), of_claims.nodes())
+            }),
+            volumes: watches.mapped::<PersistentVolume>(move |change| {
+                only_if(volume_of(change.object()).is_some(), of_volumes.nodes())
+            }),
             drivers: watches.mapped(move |_| of_drivers.nodes()),
             attachments: watches.mapped::<VolumeAttachment>(move |change| {
                 let mut keys = vec![ObjectKey::cluster(change.object().spec.node_name.clone())];
@@ -192,6 +205,15 @@ impl AttachmentSources {
                 .insert(name.clone(), since);
         }
     }
+}
+
+fn only_if(is_wanted: bool, keys: Vec<ObjectKey>) -> Vec<ObjectKey> {
+    if is_wanted { keys } else { Vec::new() }
+}
+
+fn claim_of_csi_volume(volume: &PersistentVolume) -> Vec<ObjectKey> {
+    let claim = binder::claim_of(volume).filter(|_| volume_of(volume).is_some());
+    Vec::from_iter(claim.map(binder::key_of))
 }
 
 fn volume_of(volume: &PersistentVolume) -> Option<Volume> {

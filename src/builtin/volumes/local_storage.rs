@@ -9,6 +9,7 @@ pub mod directory;
 pub mod inventory;
 mod k3s;
 pub mod node;
+mod observer;
 mod roots;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -25,7 +26,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::SELECTED_NODE;
-use sampan_client::{Client, DeleteOptions, Error, ListParams, Reconciler, unless_gone};
+use sampan_client::{Client, DeleteOptions, Error, ListParams, unless_gone};
 use sampan_types::keys::{self, READ_WRITE_MANY};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -188,36 +189,4 @@ pub fn is_reclaimed(volume: &PersistentVolume) -> bool {
         .as_ref()
         .and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     phase == Some("Released") && policy == Some("Delete")
-}
-
-/// The claims without a volume that we serve, and our volumes.
-async fn observe(api: &Reconciler) -> (Vec<UnprovisionedClaim>, Vec<Arc<PersistentVolume>>) {
-    let mut claims = api.follow(is_waiting).await.list(None);
-    let mut volumes = api.follow(is_ours).await.list(None);
-    volumes.retain(|volume| is_ours(volume));
-    let has_volume = |name: String| {
-        volumes
-            .iter()
-            .any(|one| one.metadata.name.as_ref() == Some(&name))
-    };
-    claims.retain(|claim| is_waiting(claim) && !has_volume(volume_name(claim)));
-    if claims.is_empty() {
-        return (Vec::new(), volumes);
-    }
-    let classes = api.follow::<StorageClass>(|_| true).await;
-    // A `local-path` class of the user's own means that the real provisioner is installed.
-    let stands_in = classes
-        .get(None, CLASS)
-        .is_some_and(|class| class.provisioner == keys::LOCAL_PATH_PROVISIONER);
-    let pending = claims.into_iter().filter_map(|claim| {
-        let name = annotation(&claim.metadata, "volume.beta.kubernetes.io/storage-class");
-        let class = classes.get(
-            None,
-            name.or(claim.spec.as_ref()?.storage_class_name.as_deref())?,
-        )?;
-        let is_served = class.provisioner == keys::LOCAL_PATH_PROVISIONER
-            || (stands_in && class.provisioner == K3S_PROVISIONER);
-        is_served.then_some(UnprovisionedClaim { claim, class })
-    });
-    (pending.collect(), volumes)
 }

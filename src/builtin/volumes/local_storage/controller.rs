@@ -1,11 +1,12 @@
 //! The cluster-wide controller: creates and deletes PersistentVolumes as their nodes report.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
-use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_client::warnings::Warnings;
 use sampan_client::{
@@ -18,7 +19,8 @@ use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
 use super::k3s::{self, K3sConfig};
-use super::{PROVISIONED_BY, Report, UnprovisionedClaim, directory, is_to_be_deleted, observe};
+use super::observer::{Observer, node_of};
+use super::{PROVISIONED_BY, Report, UnprovisionedClaim, directory, is_waiting};
 use crate::sharing;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -26,26 +28,70 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 pub async fn run(client: Client, stop: Shutdown) {
     let warnings = Warnings::new(Recorder::new(client.clone(), "local-storage", ""));
     let api = Reconciler::new(client, stop);
-    api.run("local-storage-controller", &mut Controller { warnings })
-        .await;
+    let mut controller = Controller {
+        warnings,
+        observer: None,
+    };
+    api.run("local-storage-controller", &mut controller).await;
 }
 
 struct Controller {
     warnings: Warnings,
+    /// `None` until the first reconcile.
+    observer: Option<Observer>,
+}
+
+/// The nodes during one reconcile. Each is read once, however many volumes it reports.
+struct Nodes {
+    lister: Lister<Node>,
+    read: BTreeMap<String, Option<(Arc<Node>, Report)>>,
+}
+
+impl Nodes {
+    fn get(&mut self, name: &str) -> Option<&(Arc<Node>, Report)> {
+        let read = || {
+            let node = self.lister.get(None, name)?;
+            let report = Report::of(&node);
+            Some((node, report))
+        };
+        let entry = self.read.entry(name.to_owned());
+        entry.or_insert_with(read).as_ref()
+    }
 }
 
 impl Reconcile for Controller {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        let (pending, volumes) = observe(api).await;
+        let observer = match &mut self.observer {
+            Some(observer) => observer,
+            empty => empty.insert(Observer::new(api, is_waiting).await),
+        };
+        observer.update(api).await;
+        let pending = observer.pending(api).await;
+        if pending.is_empty() && observer.by_node.is_empty() {
+            self.warnings.finish(api);
+            return Ok(());
+        }
+
+        let lister = api.follow::<Node>(|_| true).await;
+        for (node, names) in &observer.by_node {
+            if lister.get_bytes(&ObjectKey::cluster(node)).is_none() {
+                for volume in names.iter().filter_map(|name| observer.volume(name)) {
+                    warn_of_missing_node(&mut self.warnings, &volume);
+                }
+            }
+        }
+
+        let reclaimed = observer.reclaimed();
+        let mut nodes = Nodes {
+            lister,
+            read: BTreeMap::new(),
+        };
         let mut result = Ok(());
-        if !pending.is_empty() || !volumes.is_empty() {
-            let nodes = api.follow::<Node>(|_| true).await;
-            for pending in &pending {
-                result = result.and(self.provision(pending, &nodes, &api.client).await);
-            }
-            for volume in &volumes {
-                result = result.and(self.follow_node(volume, &nodes, &api.client).await);
-            }
+        for pending in &pending {
+            result = result.and(self.provision(pending, &mut nodes, &api.client).await);
+        }
+        for volume in &reclaimed {
+            result = result.and(delete_if_reported(volume, &mut nodes, &api.client).await);
         }
         self.warnings.finish(api);
         result
@@ -56,19 +102,19 @@ impl Controller {
     async fn provision(
         &mut self,
         pending: &UnprovisionedClaim,
-        nodes: &Lister<Node>,
+        nodes: &mut Nodes,
         client: &Client,
     ) -> Result<(), Error> {
         let (claim, name) = (&*pending.claim, pending.volume_name());
         let node = match pending.node() {
-            Ok(node) => nodes.get(None, node),
+            Ok(node) => nodes.get(node),
             Err(why) => {
                 self.warnings
                     .raise(claim, "ProvisioningFailed", why.to_string());
                 return Ok(());
             }
         };
-        let Some(node) = node else {
+        let Some((node, report)) = node else {
             // Without the annotations the scheduler chooses again.
             let key = ObjectKey::of(&claim.metadata);
             let patch = Patch::Merge(json!({"metadata": {
@@ -81,18 +127,18 @@ impl Controller {
                     .await,
             );
         };
-        let created = Report::of(&node).created.remove(&name);
+        let created = report.created.get(&name);
         let Some(path) = created.filter(|path| directory::belongs_to(path, &name)) else {
             return Ok(());
         };
         let config = K3sConfig::get(client).await?;
-        for message in k3s::ignored(&config, &pending.class, claim, &path) {
+        for message in k3s::ignored(&config, &pending.class, claim, path) {
             self.warnings.raise(claim, "ParameterIgnored", message);
         }
         match client
             .create_raw(
                 &target_of::<PersistentVolume>(None, None),
-                persistent_volume(&name, claim, &pending.class, &node, &path),
+                persistent_volume(&name, claim, &pending.class, node, path),
             )
             .await
         {
@@ -103,7 +149,7 @@ impl Controller {
                     .normal(claim, "ProvisioningSucceeded", message);
                 let node = node.metadata.name.as_deref().unwrap_or_default();
                 sharing::announce(&self.warnings.recorder, claim, node);
-                self.warn_of_earlier_data(claim, nodes);
+                self.warn_of_earlier_data(claim, &nodes.lister);
                 Ok(())
             }
             Err(error) if error.is_already_exists() => Ok(()),
@@ -132,36 +178,37 @@ impl Controller {
                 .warning(claim, "VolumeInTrash", message);
         }
     }
+}
 
-    async fn follow_node(
-        &mut self,
-        volume: &PersistentVolume,
-        nodes: &Lister<Node>,
-        client: &Client,
-    ) -> Result<(), Error> {
-        let name = volume.metadata.name.as_deref().unwrap_or_default();
-        let node_name = annotation(&volume.metadata, keys::VOLUME_NODE).unwrap_or_default();
-        let Some(node) = nodes.get(None, node_name) else {
-            let message = format!(
-                "the data of volume {name} is on node {node_name}, which is gone: join that machine again under the same name, or bring its last snapshot to another node with `sampan volume move`"
-            );
-            if let Some(claim) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
-                self.warnings
-                    .raise_about(claim, "VolumeNodeGone", message.clone());
-            }
-            self.warnings.raise(volume, "VolumeNodeGone", message);
-            return Ok(());
-        };
-        if !is_to_be_deleted(volume) || !Report::of(&node).deleted.contains(name) {
-            return Ok(());
-        }
-        let options = DeleteOptions::uid(volume.metadata.uid.clone().unwrap_or_default());
-        unless_gone(
-            client
-                .delete::<PersistentVolume>(None, name, &options)
-                .await,
-        )
+fn warn_of_missing_node(warnings: &mut Warnings, volume: &PersistentVolume) {
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let node = node_of(volume);
+    let message = format!(
+        "the data of volume {name} is on node {node}, which is gone: join that machine again under the same name, or bring its last snapshot to another node with `sampan volume move`"
+    );
+    if let Some(claim) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
+        warnings.raise_about(claim, "VolumeNodeGone", message.clone());
     }
+    warnings.raise(volume, "VolumeNodeGone", message);
+}
+
+/// Deletes a reclaimed volume once its node has reported that the directory is gone.
+async fn delete_if_reported(
+    volume: &PersistentVolume,
+    nodes: &mut Nodes,
+    client: &Client,
+) -> Result<(), Error> {
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let node = nodes.get(node_of(volume));
+    if !node.is_some_and(|(_, report)| report.deleted.contains(name)) {
+        return Ok(());
+    }
+    let options = DeleteOptions::uid(volume.metadata.uid.clone().unwrap_or_default());
+    unless_gone(
+        client
+            .delete::<PersistentVolume>(None, name, &options)
+            .await,
+    )
 }
 
 /// Pins a volume to the node.

@@ -12,12 +12,13 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use sampan_client::nodes::OwnNode;
-use sampan_client::{Client, Error, Patch};
+use sampan_client::{Client, Error, Lister, Patch};
 use sampan_types::inventory::{Inventory, Reason, UnusedVolume};
 use sampan_types::keys;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
 use super::trash::{Trash, TrashedVolume};
 
@@ -29,12 +30,29 @@ pub const UNCLAIMED_PREFIX: &str = "unclaimed-";
 const MAX_REPORTED: usize = 100;
 /// Lets a volume that is being created or exchanged get its PersistentVolume.
 const SETTLE: Duration = Duration::from_millis(300);
+/// A scan visits every volume, so a series of changes shares one for this long.
+const MAX_DELAY: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(30);
 /// For a claim that is created again without a record of its size. A `local-path` volume's is not enforced.
 const DEFAULT_CAPACITY: &str = "1Gi";
 
 /// The provisioner's latest survey. The tasks of `sampan volume` run in the same process, and may not list PersistentVolumes.
-static SURVEY: LazyLock<watch::Sender<Option<Survey>>> = LazyLock::new(watch::Sender::default);
+static SURVEY: LazyLock<watch::Sender<Option<Submitted>>> = LazyLock::new(watch::Sender::default);
+
+/// A survey whose volumes are read only when the disks are.
+#[derive(Clone)]
+struct Submitted {
+    survey: Survey,
+    volumes: Lister<PersistentVolume>,
+}
+
+impl Submitted {
+    fn complete(mut self) -> Survey {
+        let all = self.volumes.list(None);
+        self.survey.volumes = all.iter().map(|volume| KnownVolume::of(volume)).collect();
+        self.survey
+    }
+}
 
 /// Takes removed directories off a node's list. That change also makes the node survey its disks again.
 pub async fn forget(client: &Client, node: &str, removed: &[PathBuf]) -> Result<(), Error> {
@@ -52,15 +70,15 @@ pub async fn forget(client: &Client, node: &str, removed: &[PathBuf]) -> Result<
     client.patch::<Node>(None, node, &patch).await.map(drop)
 }
 
-/// Has the disks compared with this survey.
-pub(super) fn submit(survey: Survey) {
-    SURVEY.send_replace(Some(survey));
+/// Has the disks compared with this survey, and with the volumes that exist by then.
+pub(super) fn submit(survey: Survey, volumes: Lister<PersistentVolume>) {
+    SURVEY.send_replace(Some(Submitted { survey, volumes }));
 }
 
 /// The directory with this ID, if it is unclaimed now. Blocks on the disks.
 pub(super) fn find_unclaimed(id: &str, trash: &Trash) -> Option<TrashedVolume> {
     let survey = SURVEY.borrow().clone()?;
-    let all = take(&survey, trash).volumes;
+    let all = take(&survey.complete(), trash).volumes;
     let found = all.iter().find(|volume| volume.id == id)?;
     Some(as_source(found))
 }
@@ -70,13 +88,15 @@ pub(super) async fn publish(node: OwnNode, trash: Trash) {
     let mut surveys = SURVEY.subscribe();
     while surveys.changed().await.is_ok() {
         loop {
-            tokio::time::sleep(SETTLE).await;
-            let survey = surveys.borrow_and_update().clone().unwrap_or_default();
+            let began = Instant::now();
+            while began.elapsed() < MAX_DELAY && timeout(SETTLE, surveys.changed()).await.is_ok() {}
+            let survey = surveys.borrow_and_update().clone();
+            let survey = survey.map(Submitted::complete).unwrap_or_default();
             let Err(error) = report(&node, survey, trash.clone()).await else {
                 break;
             };
             tracing::debug!(%error, "cannot report the unused volumes; retrying");
-            drop(tokio::time::timeout(RETRY, surveys.changed()).await);
+            drop(timeout(RETRY, surveys.changed()).await);
         }
     }
 }

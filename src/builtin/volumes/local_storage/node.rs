@@ -1,6 +1,6 @@
 //! The per-node provisioner: creates and deletes the directories of volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,12 +18,10 @@ use tokio::sync::Notify;
 use super::claim::ClaimTemplate;
 use super::inventory::{self, KnownVolume, Survey};
 use super::k3s::{self, K3sConfig};
+use super::observer::{Observer, node_of};
 use super::roots::Roots;
 use super::trash::{self, Trash, TrashedVolume};
-use super::{
-    CONFIG, CONFIG_KEY, Report, SYSTEM_NAMESPACE, UnprovisionedClaim, directory, is_ours,
-    is_to_be_deleted, observe,
-};
+use super::{CONFIG, CONFIG_KEY, Report, SYSTEM_NAMESPACE, UnprovisionedClaim, directory};
 
 const DISK_RETRY: Duration = Duration::from_secs(30);
 
@@ -52,7 +50,9 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
     );
     let mut provisioner = Provisioner {
         node: OwnNode::new(&settings.node_name, as_node),
+        observer: None,
         roots: None,
+        used_roots: BTreeSet::new(),
         warnings: Warnings::new(Recorder::new(client, "local-storage", &settings.node_name)),
         claims: BTreeMap::new(),
         trashed: Arc::default(),
@@ -79,19 +79,38 @@ struct Provisioner {
     claims: BTreeMap<String, Arc<PersistentVolumeClaim>>,
     trashed: Arc<Notify>,
     /// `None` until the first reconcile.
+    observer: Option<Observer>,
+    /// `None` until they have been read.
     roots: Option<Roots>,
+    /// The directories in which this node's volumes have been seen.
+    used_roots: BTreeSet<PathBuf>,
 }
 
 impl Reconcile for Provisioner {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        let claims = api.follow::<PersistentVolumeClaim>(|_| true).await;
-        let (pending, mut volumes) = observe(api).await;
+        let mut observer = match self.observer.take() {
+            Some(observer) => observer,
+            None => Observer::new(api, |_| true).await,
+        };
+        for volume in observer.update(api).await {
+            self.remember(volume, &observer);
+        }
+        let result = self.provide(api, &observer).await;
+        self.observer = Some(observer);
+        result
+    }
+}
+
+impl Provisioner {
+    /// Creates, puts back and reclaims directories, and reports that on the Node.
+    async fn provide(&mut self, api: &Reconciler, observer: &Observer) -> Result<(), Error> {
+        let pending = observer.pending(api).await;
         let Some(node) = self.node.get().await else {
             return Ok(());
         };
         let (mut before, mut report) = (Report::of(&node), Report::default());
         let name = self.node.name.clone();
-        let surveyed = self.survey(api, &pending).await;
+        let surveyed = self.survey(api, &pending, observer.volumes()).await;
 
         for pending in pending.iter().filter(|pending| pending.node() == Ok(&name)) {
             let volume = pending.volume_name();
@@ -109,12 +128,11 @@ impl Reconcile for Provisioner {
             }
         }
 
-        volumes.retain(|volume| annotation(&volume.metadata, keys::VOLUME_NODE) == Some(&name));
-        self.remember_claims(&volumes, &claims);
-        for volume in volumes.iter().filter(|volume| is_bound(volume)) {
-            self.put_back(api, volume).await;
+        for volume in self.bound_in_trash(observer).await {
+            self.put_back(api, &volume).await;
         }
-        for volume in volumes.iter().filter(|volume| is_to_be_deleted(volume)) {
+        let reclaimed = observer.reclaimed();
+        for volume in reclaimed.iter().filter(|volume| node_of(volume) == name) {
             match self
                 .reclaim(api, volume, &K3sConfig::get(&api.client).await?)
                 .await
@@ -139,55 +157,74 @@ impl Reconcile for Provisioner {
             .await?;
         surveyed
     }
-}
 
-impl Provisioner {
     /// Tells the inventory what the cluster expects on this node. Each task of `sampan volume` changes the Node, and so leads here.
     async fn survey(
         &mut self,
         api: &Reconciler,
         pending: &[UnprovisionedClaim],
+        volumes: &Lister<PersistentVolume>,
     ) -> Result<(), Error> {
         let roots = match &mut self.roots {
             Some(roots) => roots,
             empty => empty.insert(Roots::load(&api.client, &self.settings).await?),
         };
-        let all = api.follow(is_ours).await.list(None);
-        let volumes = Vec::from_iter(all.iter().map(|volume| KnownVolume::of(volume)));
-        let own = volumes.iter().filter(|volume| {
-            volume.node.as_ref() == Some(&self.node.name)
-                && directory::belongs_to(&volume.path, &volume.name)
-        });
-        roots.record(own.filter_map(|volume| Some(volume.path.parent()?.to_owned())));
+        roots.record(self.used_roots.iter().cloned());
 
-        inventory::submit(Survey {
+        let survey = Survey {
             node: self.node.name.clone(),
             roots: roots.all.clone(),
             default_root: roots.default.clone(),
-            volumes,
+            volumes: Vec::new(),
             pending: pending
                 .iter()
                 .map(UnprovisionedClaim::volume_name)
                 .collect(),
-        });
+        };
+        inventory::submit(survey, volumes.clone());
         Ok(())
     }
 
-    fn remember_claims(
-        &mut self,
-        volumes: &[Arc<PersistentVolume>],
-        claims: &Lister<PersistentVolumeClaim>,
-    ) {
-        let remembered = volumes.iter().filter_map(|volume| {
-            let name = volume.metadata.name.clone()?;
-            let bound = volume.spec.as_ref()?.claim_ref.as_ref()?;
-            let present = claims.get(bound.namespace.as_deref(), bound.name.as_deref()?);
-            let claim = present
-                .filter(|claim| claim.metadata.uid == bound.uid)
-                .or_else(|| self.claims.get(&name).cloned())?;
-            Some((name, claim))
-        });
-        self.claims = remembered.collect();
+    /// Notes the claim and the root of a volume that has changed, or forgets the claim if the volume is not this node's.
+    fn remember(&mut self, name: String, observer: &Observer) {
+        let volume = observer.volume(&name);
+        let Some(volume) = volume.filter(|volume| node_of(volume) == self.node.name) else {
+            self.claims.remove(&name);
+            return;
+        };
+
+        let path = KnownVolume::of(&volume).path;
+        if directory::belongs_to(&path, &name) {
+            self.used_roots.extend(path.parent().map(Path::to_owned));
+        }
+
+        let spec = volume.spec.as_ref();
+        let Some(bound) = spec.and_then(|spec| spec.claim_ref.as_ref()) else {
+            self.claims.remove(&name);
+            return;
+        };
+        let claim_name = bound.name.as_deref().unwrap_or_default();
+        let claim = observer
+            .claims()
+            .get(bound.namespace.as_deref(), claim_name);
+        if let Some(claim) = claim.filter(|claim| claim.metadata.uid == bound.uid) {
+            self.claims.insert(name, claim);
+        }
+    }
+
+    /// This node's bound volumes that have a record in the trash; all of them if that is not known.
+    async fn bound_in_trash(&self, observer: &Observer) -> Vec<Arc<PersistentVolume>> {
+        let Some(own) = observer.by_node.get(&self.node.name) else {
+            return Vec::new();
+        };
+        let trash = self.settings.trash.clone();
+        let names = match tokio::task::spawn_blocking(move || trash.names()).await {
+            Ok(Ok(names)) => names,
+            _ => own.clone(),
+        };
+        let names = names.intersection(own);
+        let volumes = names.filter_map(|name| observer.volume(name));
+        volumes.filter(|volume| is_bound(volume)).collect()
     }
 
     async fn put_back(&mut self, api: &Reconciler, volume: &PersistentVolume) {

@@ -7,6 +7,7 @@ pub(super) mod expiry;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -125,6 +126,13 @@ impl Trash {
             read_record(&file)?;
         }
         Ok(())
+    }
+
+    /// The volumes that have a record, readable or not.
+    pub(super) fn names(&self) -> Result<BTreeSet<String>, disk::Error> {
+        let files = self.files(KEPT)?;
+        let names = files.iter().filter_map(|file| file.file_stem()?.to_str());
+        Ok(names.map(str::to_owned).collect())
     }
 
     /// The directories whose deletion has begun.

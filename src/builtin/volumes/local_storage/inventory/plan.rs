@@ -1,6 +1,6 @@
 //! Decides which of a node's volume directories no claim uses. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -96,8 +96,9 @@ pub(super) fn unused(
         node: survey.node.clone(),
     }));
 
+    let users = Users::of(survey);
     let has_name = |directory: &&FoundDirectory| {
-        is_in_use(survey, directory)
+        users.include(directory)
             || condemned.contains(&directory.path)
             || trash.iter().any(|entry| entry.path() == directory.path)
     };
@@ -110,18 +111,38 @@ pub(super) fn unused(
     all
 }
 
-fn is_in_use(survey: &Survey, found: &FoundDirectory) -> bool {
-    let uses = |volume: &KnownVolume| {
-        let Some(node) = &volume.node else {
-            // The owner has pointed a static volume at it.
-            return volume.path.starts_with(&found.path);
+/// The volumes of a survey by the directories that they may use.
+struct Users<'a> {
+    survey: &'a Survey,
+    by_path: HashMap<&'a Path, Vec<&'a KnownVolume>>,
+}
+
+impl<'a> Users<'a> {
+    fn of(survey: &'a Survey) -> Self {
+        let mut by_path = HashMap::<_, Vec<_>>::new();
+        for volume in &survey.volumes {
+            // The owner may have pointed a static volume at something inside a directory.
+            let depth = if volume.node.is_some() { 1 } else { usize::MAX };
+            for path in volume.path.ancestors().take(depth) {
+                by_path.entry(path).or_default().push(volume);
+            }
+        }
+        Self { survey, by_path }
+    }
+
+    /// Whether a volume uses the directory, or is about to.
+    fn include(&self, found: &FoundDirectory) -> bool {
+        let uses = |volume: &&KnownVolume| {
+            volume.node.as_ref().is_none_or(|node| {
+                (*node == self.survey.node || found.is_on_network)
+                    && (volume.claim.is_some() || volume.is_reclaimed)
+            })
         };
-        volume.path == found.path
-            && (*node == survey.node || found.is_on_network)
-            && (volume.claim.is_some() || volume.is_reclaimed)
-    };
-    let is_pending = |volume: &String| directory::belongs_to(&found.path, volume);
-    survey.volumes.iter().any(uses) || survey.pending.iter().any(is_pending)
+        let is_pending = |volume: &String| directory::belongs_to(&found.path, volume);
+        let volumes = self.by_path.get(found.path.as_path());
+        volumes.is_some_and(|volumes| volumes.iter().any(uses))
+            || self.survey.pending.iter().any(is_pending)
+    }
 }
 
 fn unclaimed(survey: &Survey, found: &FoundDirectory) -> Option<UnusedVolume> {

@@ -51,6 +51,7 @@ pub async fn run(client: Client, datastore: Datastore, stop: Shutdown) {
         warnings,
         timers: Timers::default(),
         failures: BTreeMap::new(),
+        follows_all_claims: false,
     };
     Reconciler::new(client, stop)
         .run("replicated-storage-controller", &mut controller)
@@ -115,6 +116,8 @@ struct Controller {
     timers: Timers,
     /// By volume and node.
     failures: BTreeMap<(String, String), Instant>,
+    /// Until the class is used, only claims that wait for it cause a reconcile.
+    follows_all_claims: bool,
 }
 
 fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
@@ -159,11 +162,9 @@ impl Reconcile for Controller {
 
 impl Controller {
     /// `None` in a cluster that has never used the class.
-    async fn observe(&self, api: &Reconciler) -> Result<Option<Cluster>, Error> {
-        let claims = api
-            .follow::<PersistentVolumeClaim>(|_| true)
-            .await
-            .list(None);
+    async fn observe(&mut self, api: &Reconciler) -> Result<Option<Cluster>, Error> {
+        let lister = api.follow(is_waiting).await;
+        let claims = lister.list(None);
         let own = ListParams::fields(format!("metadata.name={CRD_NAME}"));
         if let Some(crd) = api
             .follow_with::<CustomResourceDefinition>(None, own, |_| true)
@@ -176,6 +177,10 @@ impl Controller {
             api.follow::<ReplicatedVolume>(|_| true).await;
         } else if !claims.iter().any(|claim| is_waiting(claim)) {
             return Ok(None);
+        }
+        if !std::mem::replace(&mut self.follows_all_claims, true) {
+            let wake = api.waker();
+            lister.on_change(move |_| wake());
         }
 
         api.follow::<PersistentVolume>(|one| name_in(one).is_some() || local_storage::is_ours(one))

@@ -24,6 +24,8 @@ mod exposure;
 mod faults;
 mod files;
 mod group;
+#[cfg(test)]
+mod growth;
 mod ha;
 mod identity;
 mod init;

@@ -98,6 +98,11 @@ impl<S: PodSet> Controller<Settings> for PodSetController<S> {
         if !owner::is_deleting(set.metadata()) {
             manage(observed, &active, now, &mut plan);
         }
+        // The first Pods cause another reconcile at once, so a status without them would only cost a synced write.
+        let is_new = observed.pods.is_empty() && set.status().observed_generation.is_none();
+        if is_new && !plan.actions.is_empty() {
+            return plan;
+        }
         let status = calculate_status(observed, &active, None, now);
         let ready = status.ready_replicas;
         if ready != status.available_replicas {

@@ -70,6 +70,15 @@ fn missing_pods_are_created() {
 }
 
 #[test]
+fn a_new_set_writes_no_status_before_its_first_pods() {
+    assert_eq!(
+        plan(&observed(set(1), Vec::new())).lines(),
+        ["create pods ns/web-"]
+    );
+    assert!(plan(&observed(set(0), Vec::new())).status.is_some());
+}
+
+#[test]
 fn surplus_pods_are_deleted_the_least_useful_first() {
     let set = set(1);
     let mut ready = owned(&set, "ready");

@@ -31,7 +31,7 @@ use device_watch::DeviceWatch;
 use disk::PodFileLock;
 use jiff::{SignedDuration, Timestamp};
 use jobs::{JobContext, JobResult, KillRequest};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use mailbox::{Mail, Mailbox};
 use pod_state::WorkerState;
 use sampan_util::{Shutdown, task};
@@ -76,6 +76,8 @@ pub struct Worker {
     wake_at: Option<Timestamp>,
     /// Until the Pod runs. `None` for one that an earlier kubelet has begun to start.
     first_seen: Option<Instant>,
+    /// When a Pod that this kubelet has started began to run.
+    running_since: Option<Instant>,
 }
 
 impl Worker {
@@ -109,6 +111,7 @@ impl Worker {
             },
             wake_at: None,
             first_seen: Some(Instant::now()),
+            running_since: None,
             context,
             mailbox,
             views,
@@ -541,6 +544,7 @@ impl Worker {
         let is_running = plan.status.phase.as_deref() == Some("Running");
         if let Some(first_seen) = self.first_seen.take_if(|_| is_running) {
             crate::metrics::POD_STARTS.observe(first_seen.elapsed());
+            self.running_since = Some(Instant::now());
         }
         if self.memory.is_gone {
             return;
@@ -553,6 +557,7 @@ impl Worker {
         };
         if let Some(delay) = self
             .first_report_delay(plan)
+            .or_else(|| self.readiness_delay(plan))
             .or_else(|| self.report_delay(plan))
         {
             self.wake_after(delay);
@@ -572,6 +577,22 @@ impl Worker {
             && plan.status.pod_ip.is_none()
             && plan.stop.is_none();
         MAX_DELAY.checked_sub(self.first_seen.filter(|_| is_new)?.elapsed())
+    }
+
+    /// The status that says that a Pod runs waits briefly for its readiness probe, which saves a synced write. An address
+    /// never waits: NetworkPolicies admit the Pod by it.
+    fn readiness_delay(&self, plan: &Plan) -> Option<Duration> {
+        const MAX_DELAY: Duration = Duration::from_millis(300);
+
+        let containers = || plan.status.container_statuses.iter().flatten();
+        let is_running =
+            |status: &ContainerStatus| status.state.iter().any(|state| state.running.is_some());
+        let awaits_probe = containers().all(is_running)
+            && containers().any(|status| !status.ready)
+            && self.memory.reported["phase"] == "Pending"
+            && self.memory.reported["podIP"].as_str() == plan.status.pod_ip.as_deref()
+            && plan.stop.is_none();
+        MAX_DELAY.checked_sub(self.running_since.filter(|_| awaits_probe)?.elapsed())
     }
 
     /// How long a metered node may still hold back the status of a Pod in a crash loop.
@@ -770,6 +791,8 @@ async fn until(at: Option<Timestamp>) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
     use super::*;
 
     fn worker() -> Worker {
@@ -789,6 +812,42 @@ mod tests {
             worker.jobs.join_next().await.unwrap().unwrap();
         }
         assert_eq!(worker.cancellable.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_running_pod_waits_briefly_for_its_probe_unless_there_is_other_news() {
+        let waits = |reported: Value, container: Value, age: Duration| {
+            let mut worker = worker();
+            worker.memory.reported = reported;
+            worker.running_since = Some(Instant::now().checked_sub(age).unwrap());
+            let mut plan = worker.plan(Timestamp::now());
+            let status = json!({"podIP": "10.42.0.2", "containerStatuses": [container]});
+            plan.status = serde_json::from_value(status).unwrap();
+            worker.readiness_delay(&plan).is_some()
+        };
+        let reported = |phase: &str| json!({"phase": phase, "podIP": "10.42.0.2"});
+        let container = |state: &str, ready: bool| json!({"state": {state: {}}, "ready": ready});
+        let (now, late) = (Duration::ZERO, Duration::from_secs(1));
+
+        assert!(waits(reported("Pending"), container("running", false), now));
+        assert!(!waits(
+            reported("Pending"),
+            container("running", false),
+            late
+        ));
+        assert!(!waits(reported("Pending"), container("running", true), now));
+        assert!(!waits(
+            reported("Pending"),
+            container("terminated", false),
+            now
+        ));
+        assert!(!waits(
+            reported("Running"),
+            container("running", false),
+            now
+        ));
+        let without_address = json!({"phase": "Pending"});
+        assert!(!waits(without_address, container("running", false), now));
     }
 
     #[tokio::test]

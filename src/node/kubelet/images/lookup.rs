@@ -203,7 +203,7 @@ impl Lookup<'_> {
         for host in registries.hosts(name::registry(self.image)) {
             let attempts = async {
                 let mut result = Err(RegistryError::Denied);
-                for login in login::for_host(&self.logins, &host.host) {
+                for login in login::for_host(&self.logins, &host.host, host.is_mirror) {
                     let mut repository =
                         Repository::new(&host, self.image, login, &self.proxies, self.rate_limits);
                     result = self.compare(&mut repository).await;

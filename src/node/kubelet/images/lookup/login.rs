@@ -21,11 +21,19 @@ pub(super) enum Authentication {
     },
 }
 
-/// The logins to try on a host, or else a single `None`. Those of `registries.yaml` are each for one host.
-pub(super) fn for_host<'a>(logins: &'a [AuthConfig], host: &str) -> Vec<Option<&'a AuthConfig>> {
+/// The logins to try on a host, or else a single `None`.
+///
+/// Those of `registries.yaml` each name their host. A pull secret names none: it is for the image's own registry, not for a mirror.
+pub(super) fn for_host<'a>(
+    logins: &'a [AuthConfig],
+    host: &str,
+    is_mirror: bool,
+) -> Vec<Option<&'a AuthConfig>> {
     let address = format!("https://{host}");
-    let is_meant =
-        |login: &&AuthConfig| login.server_address.is_empty() || login.server_address == address;
+    let is_meant = |login: &&AuthConfig| match login.server_address.as_str() {
+        "" => !is_mirror,
+        own => own == address,
+    };
     let mut meant = Vec::from_iter(logins.iter().filter(is_meant).map(Some));
     if meant.is_empty() {
         meant.push(None);
@@ -159,7 +167,7 @@ mod tests {
             server_address: "https://mirror.test".to_owned(),
             ..AuthConfig::default()
         }];
-        assert_eq!(for_host(&logins, "mirror.test"), [Some(&logins[0])]);
-        assert_eq!(for_host(&logins, "r.test"), [None]);
+        assert_eq!(for_host(&logins, "mirror.test", true), [Some(&logins[0])]);
+        assert_eq!(for_host(&logins, "r.test", false), [None]);
     }
 }

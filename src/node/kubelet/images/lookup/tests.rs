@@ -58,6 +58,10 @@ fn ok(body: String) -> (String, String) {
 
 /// Looks `app:1` up for a node that runs the version `old`, with the login `u:p`.
 async fn look_up(stub: &Stub, is_cached: bool) -> LookupResponse {
+    look_up_by(&Registries::default(), stub, is_cached).await
+}
+
+async fn look_up_by(registries: &Registries, stub: &Stub, is_cached: bool) -> LookupResponse {
     let lookup = Lookup {
         image: &format!("{}/app:1", stub.address),
         running: RunningImage {
@@ -72,7 +76,7 @@ async fn look_up(stub: &Stub, is_cached: bool) -> LookupResponse {
         proxies: Proxies::default(),
         rate_limits: &RateLimits::default(),
     };
-    lookup.run(&Registries::default()).await
+    lookup.run(registries).await
 }
 
 /// Wants a token, which it gives to everyone.
@@ -107,6 +111,27 @@ async fn a_login_is_exchanged_for_one_token() {
     let requests = stub.requests.lock();
     let with_login = Vec::from_iter(requests.iter().filter(|head| head.contains("Basic dTpw")));
     assert!(matches!(with_login[..], [head] if head.starts_with("GET /token")));
+}
+
+#[tokio::test]
+async fn a_pull_secret_goes_to_its_registry_and_to_no_mirror() {
+    let challenge = "401 No\r\nwww-authenticate: Basic";
+    let mirror = serve(|_, _| (challenge.to_owned(), String::new())).await;
+    let registry = with_tokens().await;
+    let endpoints = json!({"endpoint": [format!("http://{}", mirror.address)]});
+    let settings = json!({"mirrors": {&registry.address: endpoints}});
+    let registries = serde_json::from_value(settings).unwrap();
+
+    assert_eq!(
+        look_up_by(&registries, &registry, true).await,
+        new_version()
+    );
+    assert!(registry.requests.lock().concat().contains("Basic dTpw"));
+    let seen = mirror.requests.lock().concat();
+    assert!(
+        seen.contains("/manifests/1") && !seen.contains("authorization"),
+        "{seen}"
+    );
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! `sampan app remove`: carries out a removal plan. Each step checks again that it loses no data, and can be repeated.
 
+mod owners;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -74,6 +76,7 @@ impl Operator {
 
     /// With `backs_up`, the volumes get a snapshot once their Pods have ended.
     pub async fn remove(&self, plan: &RemovalPlan, backs_up: bool) -> anyhow::Result<()> {
+        self.detach_claims(plan).await?;
         for objects in plan.deleted.chunk_by(|one, next| one.0 == next.0) {
             let stage = objects[0].0;
             let objects = Vec::from_iter(objects.iter().map(|(_, object)| object));

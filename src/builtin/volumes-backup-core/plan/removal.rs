@@ -5,20 +5,6 @@
 mod disposal;
 mod installers;
 mod references;
-/// Whether `object` is a NetworkPolicy that may select the Pods of `workload`. Expressions count as a match.
-fn protects(object: &SavedObject, workload: &SavedObject) -> bool {
-    let template = match workload.saved.text("kind") {
-        "Pod" => &workload.saved,
-        "CronJob" => workload.saved.at("spec.jobTemplate.spec.template"),
-        _ => workload.saved.at("spec.template"),
-    };
-    let selector = object.saved.at("spec.podSelector.matchLabels");
-    object.saved["kind"] == "NetworkPolicy"
-        && is_workload(workload)
-        && workload.saved.namespace() == object.saved.namespace()
-        && (selector.is_null() || has_labels(selector, template.at("metadata.labels")))
-}
-
 #[cfg(test)]
 mod tests;
 
@@ -170,12 +156,16 @@ impl StoredCluster {
         let mut merged = self.clone();
         let mut has_begun = false;
         for (_, object) in &earlier.deleted {
-            match self
-                .0
-                .iter()
-                .find(|present| present.target == object.target)
-            {
-                Some(present) => has_begun |= present.saved.is_deleting(),
+            let mut all = merged.0.iter_mut();
+            match all.find(|present| present.target == object.target) {
+                Some(present) => {
+                    has_begun |= present.saved.is_deleting();
+                    // The removal takes the owners off its claims.
+                    if present.phase == Phase::Claim && owners(present).next().is_none() {
+                        present.saved["metadata"]["ownerReferences"] =
+                            object.saved.at("metadata.ownerReferences").clone();
+                    }
+                }
                 None => {
                     has_begun = true;
                     merged.0.push(object.clone());
@@ -460,6 +450,20 @@ fn owners(object: &SavedObject) -> impl Iterator<Item = &str> {
 
 fn is_workload(object: &SavedObject) -> bool {
     object.phase == Phase::Workload && KINDS.contains(&object.saved.text("kind"))
+}
+
+/// Whether `object` is a NetworkPolicy that may select the Pods of `workload`. Expressions count as a match.
+fn protects(object: &SavedObject, workload: &SavedObject) -> bool {
+    let template = match workload.saved.text("kind") {
+        "Pod" => &workload.saved,
+        "CronJob" => workload.saved.at("spec.jobTemplate.spec.template"),
+        _ => workload.saved.at("spec.template"),
+    };
+    let selector = object.saved.at("spec.podSelector.matchLabels");
+    object.saved["kind"] == "NetworkPolicy"
+        && is_workload(workload)
+        && workload.saved.namespace() == object.saved.namespace()
+        && (selector.is_null() || has_labels(selector, template.at("metadata.labels")))
 }
 
 /// Whether every namespace or Service gets it from a controller.

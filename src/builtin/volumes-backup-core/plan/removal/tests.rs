@@ -265,3 +265,16 @@ fn a_policy_that_protects_another_app_stays() {
     assert!(deleted(&planned).contains("NetworkPolicy own"));
     assert_eq!(Vec::from_iter(planned.kept.keys()), ["NetworkPolicy all"]);
 }
+
+#[test]
+fn a_removal_goes_on_with_a_claim_that_only_its_owner_tied_to_the_app() {
+    let mut objects = vec![deployment("web", json!([]))];
+    objects.extend(volume("data"));
+    objects[1]["metadata"]["ownerReferences"] =
+        json!([{"uid": "Deployment web", "controller": true}]);
+    let earlier = plan(&objects, "web").unwrap();
+    assert_eq!(earlier.claims["data"], Disposal::Trash);
+
+    objects[1]["metadata"]["ownerReferences"].take();
+    assert!(cluster(&objects[1..]).continues(&earlier, &BTreeMap::new()));
+}

@@ -1,6 +1,7 @@
 //! `sampan app remove`: carries out a removal plan. Each step checks again that it loses no data, and can be repeated.
 
 mod owners;
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use sampan_client::{DeleteOptions, ListParams, ObjectKey, Propagation, Waiter, o
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::namespace::SavedObject;
+use sampan_volumes_backup_core::plan::removal::space::Backups;
 use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan, Stage, uid};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::update::workload;
@@ -74,19 +76,27 @@ impl Operator {
         Ok(())
     }
 
-    /// With `backs_up`, the volumes get a snapshot once their Pods have ended.
-    pub async fn remove(&self, plan: &RemovalPlan, backs_up: bool) -> anyhow::Result<()> {
+    /// The volumes get their last snapshot once their Pods have ended.
+    pub async fn remove(
+        &self,
+        plan: &RemovalPlan,
+        backups: Backups,
+        allows_loss: bool,
+    ) -> anyhow::Result<()> {
         self.detach_claims(plan).await?;
         for objects in plan.deleted.chunk_by(|one, next| one.0 == next.0) {
             let stage = objects[0].0;
             let objects = Vec::from_iter(objects.iter().map(|(_, object)| object));
             if stage == Stage::Claims {
                 self.wait_until_unused(&objects).await?;
-                if backs_up {
+                if backups == Backups::Taken {
                     self.back_up_for_removal(plan)
                         .await
                         .context("the volumes stay, because their last backup failed")?;
                 }
+                self.check_trash_space(plan, backups, allows_loss)
+                    .await
+                    .context("the volumes stay")?;
             }
 
             for object in &objects {

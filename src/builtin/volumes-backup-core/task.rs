@@ -225,6 +225,10 @@ pub enum Action {
     DeleteTrashed {
         trashed: String,
     },
+    /// Reports whether the disk of a path is too full for the trash. A relative one is below the agent directory.
+    CheckTrashSpace {
+        path: PathBuf,
+    },
     /// Restores the volume's last snapshot if its directory is missing or proven older.
     Recover {
         volume: String,
@@ -305,6 +309,7 @@ impl Action {
                 "starting the download"
             }
             Self::ListTrash { .. } | Self::DeleteTrashed { .. } => "updating the trash",
+            Self::CheckTrashSpace { .. } => "measuring the free space",
             Self::Copy { .. } | Self::Import { .. } => "copying the data",
             Self::FindOverlaps { .. } => "looking for other users of the volume",
             Self::ListUpdates { .. } => "listing the updates",
@@ -321,10 +326,11 @@ impl Action {
     pub fn is_query(&self) -> bool {
         match self {
             Self::FindOverlaps { paths, .. } => !paths.is_empty(),
-            other => matches!(
-                other,
-                Self::ListUpdates { .. } | Self::CompareFiles { .. } | Self::CheckArrival { .. }
-            ),
+            Self::CheckTrashSpace { .. }
+            | Self::ListUpdates { .. }
+            | Self::CompareFiles { .. }
+            | Self::CheckArrival { .. } => true,
+            _ => false,
         }
     }
 
@@ -348,6 +354,7 @@ impl Action {
             | Self::Compare { .. }
             | Self::ListEnded { .. }
             | Self::ListTrash { .. }
+            | Self::CheckTrashSpace { .. }
             | Self::FindOverlaps { .. }
             | Self::ListUpdates { .. }
             | Self::RestoreFiles { .. }
@@ -405,6 +412,9 @@ pub struct Outcome {
     pub replaced: Option<PathBuf>,
     pub damage: Option<Damage>,
     pub trash: Vec<TrashedVolume>,
+    /// The response to [`Action::CheckTrashSpace`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_nearly_full: bool,
     pub repository_id: Option<String>,
     /// The response to [`Action::ListEnded`].
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -43,7 +43,7 @@ use sampan_util::Shutdown;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::task::{Action, Extent, Outcome, Task};
 use sampan_volumes_backup_core::update::record::ImageRecord;
-use sampan_volumes_backup_repository::control::Control;
+use sampan_volumes_backup_repository::control::{Control, check_trash_space};
 use sampan_volumes_backup_repository::restic::Restic;
 use sampan_volumes_backup_repository::{Repository, blocking, lock};
 
@@ -222,6 +222,9 @@ impl TaskRun<'_> {
                     .await
             }
             Action::DeleteTrashed { trashed } => self.delete_trashed(trashed).await,
+            Action::CheckTrashSpace { path } => {
+                check_trash_space(&self.worker.settings, path).await
+            }
             Action::Copy {
                 volume,
                 destination,

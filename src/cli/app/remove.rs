@@ -17,6 +17,7 @@ use sampan_data_dir::Scratch;
 use sampan_util::disk;
 use sampan_volumes_backup_commands::{AppContents, Operator};
 use sampan_volumes_backup_core::plan::apps::LookupError;
+use sampan_volumes_backup_core::plan::removal::space::{ALLOW_DATA_LOSS, Backups};
 use sampan_volumes_backup_core::plan::removal::{RemovalPlan, StoredCluster};
 use sampan_volumes_backup_repository::branch::await_branch;
 use sampan_volumes_backup_repository::config::Config;
@@ -31,12 +32,16 @@ const SUFFIX: &str = ".tar.gz";
 /// Leaves room for the namespace in the name of a file.
 const MAX_TITLE_LENGTH: usize = 100;
 
-pub(super) fn arguments() -> [Arg; 2] {
+pub(super) fn arguments() -> [Arg; 3] {
     let no_backup = Arg::new(NO_BACKUP)
         .long(NO_BACKUP)
         .action(ArgAction::SetTrue)
         .help("Write nothing to the repository, as when it is unreachable; only the trash then has the latest data");
-    [no_backup, volume::yes_argument()]
+    let allow_data_loss = Arg::new(ALLOW_DATA_LOSS)
+        .long(ALLOW_DATA_LOSS)
+        .action(ArgAction::SetTrue)
+        .help("Go on even if a volume gets no backup and its disk is too full for the trash");
+    [no_backup, allow_data_loss, volume::yes_argument()]
 }
 
 /// A backup of the cluster as it is now, in a temporary file.
@@ -109,10 +114,13 @@ impl Removal<'_> {
     /// Returns the lines of the summary. An empty namespace stands for all.
     pub(super) async fn run(&self, name: &str, namespace: &str) -> anyhow::Result<Vec<String>> {
         let policy = Config::load(self.operator.client()).await?.policy();
-        let snapshot_days = policy
-            .filter(|_| !self.matches.get_flag(NO_BACKUP))
-            .map(|policy| policy.keep_deleted_days);
-        let backs_up = snapshot_days.is_some();
+        let (backups, snapshot_days) = match policy {
+            None => (Backups::NotSetUp, None),
+            Some(_) if self.matches.get_flag(NO_BACKUP) => (Backups::Skipped, None),
+            Some(policy) => (Backups::Taken, Some(policy.keep_deleted_days)),
+        };
+        let backs_up = backups == Backups::Taken;
+        let allows_loss = self.matches.get_flag(ALLOW_DATA_LOSS);
 
         let present = ClusterBackup::take(self.settings).await;
         let present = present.context("nothing was changed")?.cluster;
@@ -121,8 +129,10 @@ impl Removal<'_> {
         if present.remaining(&plan) == 0 {
             anyhow::bail!(report::nothing_left(&plan, begun.as_deref()));
         }
+        let check_space = || self.operator.check_trash_space(&plan, backups, allows_loss);
+        let evicted = check_space().await.context("nothing was changed")?;
         self.operator
-            .ask(report::question(&plan, backs_up, begun.is_some()))
+            .ask(report::question(&plan, &evicted, backs_up, begun.is_some()))
             .await?;
 
         let file = match begun {
@@ -132,8 +142,11 @@ impl Removal<'_> {
                 .await
                 .context("nothing was removed")?,
         };
+        // The backup may have filled the disk.
+        let evicted = check_space().await.context("nothing was removed")?;
         let way_back = WayBack {
             plan: &plan,
+            evicted: &evicted,
             file: &file,
             snapshot_days,
         };
@@ -142,7 +155,7 @@ impl Removal<'_> {
             "If this is interrupted, run it again, or bring {title} back with `{}`.",
             report::restore_command(&plan, &file)
         ));
-        let removed = self.operator.remove(&plan, backs_up).await;
+        let removed = self.operator.remove(&plan, backups, allows_loss).await;
         removed.with_context(|| format!("{title} is only partly removed"))?;
         Ok(way_back.lines(Timestamp::now()))
     }

@@ -5,6 +5,7 @@
 mod disposal;
 mod installers;
 mod references;
+pub mod space;
 #[cfg(test)]
 mod tests;
 

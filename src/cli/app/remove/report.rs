@@ -1,6 +1,6 @@
 //! What the owner reads before and after a removal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
@@ -10,8 +10,12 @@ use sampan_util::text::{one_line, shell_word};
 use sampan_volumes::local_storage::trash;
 use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan, Stage};
 
-fn trashed(plan: &RemovalPlan) -> Vec<&str> {
-    let claims = plan.claims.iter();
+/// The claims whose volumes stay in the trash. That deletes those of `evicted` at once.
+fn trashed<'a>(plan: &'a RemovalPlan, evicted: &BTreeSet<String>) -> Vec<&'a str> {
+    let claims = plan
+        .claims
+        .iter()
+        .filter(|(claim, _)| !evicted.contains(*claim));
     let trashed = claims.filter(|(_, disposal)| **disposal == Disposal::Trash);
     trashed.map(|(claim, _)| claim.as_str()).collect()
 }
@@ -37,7 +41,12 @@ fn joined(lines: &[String]) -> String {
     Vec::from_iter(lines.iter().map(indented)).join("\n")
 }
 
-pub(super) fn question(plan: &RemovalPlan, backs_up: bool, has_begun: bool) -> String {
+pub(super) fn question(
+    plan: &RemovalPlan,
+    evicted: &BTreeSet<String>,
+    backs_up: bool,
+    has_begun: bool,
+) -> String {
     let mut by_kind = BTreeMap::<_, Vec<_>>::new();
     for (stage, object) in &plan.deleted {
         let kind = object.saved.text("kind");
@@ -64,6 +73,9 @@ pub(super) fn question(plan: &RemovalPlan, backs_up: bool, has_begun: bool) -> S
             .map(|((_, kind), names)| format!("  {kind} {}", names.join(", "))),
     );
     lines.extend(plan.claims.iter().map(|(claim, disposal)| match disposal {
+        Disposal::Trash if evicted.contains(claim) => {
+            format!("  volume {claim}, which is DELETED at once, because its disk is too full for the trash")
+        }
         Disposal::Trash => format!("  volume {claim}, which goes to the trash"),
         Disposal::Directory(_) => format!("  the backup schedule of {claim}"),
         Disposal::Unbound | Disposal::Kept(_) => format!("  claim {claim}, which has no data"),
@@ -79,13 +91,14 @@ pub(super) fn question(plan: &RemovalPlan, backs_up: bool, has_begun: bool) -> S
             "The app and the cluster are backed up first, except volumes that have opted out."
                 .to_owned(),
         );
-    } else if !trashed(plan).is_empty() {
+    } else if plan
+        .claims
+        .values()
+        .any(|disposal| *disposal == Disposal::Trash)
+    {
         lines.push(
             "The volumes get NO backup, so their data is lost once it leaves the trash.".to_owned(),
         );
-    }
-    if !trashed(plan).is_empty() {
-        lines.push("On a nearly full disk, the trash deletes volumes at once.".to_owned());
     }
     lines.push("Continue?".to_owned());
     joined(&lines)
@@ -119,6 +132,8 @@ pub(super) fn restore_command(plan: &RemovalPlan, file: &Path) -> String {
 /// How a removed app comes back.
 pub(super) struct WayBack<'a> {
     pub(super) plan: &'a RemovalPlan,
+    /// The claims whose volumes the trash has deleted at once.
+    pub(super) evicted: &'a BTreeSet<String>,
     pub(super) file: &'a Path,
     /// How long the repository keeps the snapshots that the removal has taken, if it has.
     pub(super) snapshot_days: Option<u32>,
@@ -136,10 +151,11 @@ impl WayBack<'_> {
             format!("  {}", restore_command(plan, self.file)),
             "That file stays until you delete it, and holds the cluster's keys.".to_owned(),
         ];
-        if !trashed(plan).is_empty() {
+        let trashed = trashed(plan, self.evicted);
+        if !trashed.is_empty() {
             lines.push(format!(
                 "The trash keeps {} until {}, unless the disk fills.",
-                trashed(plan).join(", "),
+                trashed.join(", "),
                 after(trash::TTL)
             ));
         }

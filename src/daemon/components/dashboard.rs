@@ -10,12 +10,13 @@ use super::{
 };
 use crate::server::ServerHost;
 
-const CLUSTER: [&str; CLUSTER_RULES.len() + 3] = joined(
+const CLUSTER: [&str; CLUSTER_RULES.len() + 4] = joined(
     CLUSTER_RULES,
     &[
         "watch - nodes",
         "list metrics.k8s.io nodes,pods",
         "get history.sampan.io uptimehistories",
+        sampan_updates::READ_RULE,
     ],
 );
 const KUBE_SYSTEM: [&str; KUBE_SYSTEM_RULES.len() + 3] = joined(

@@ -2,12 +2,14 @@
 //! replicas. The page puts the rows of one app together.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use sampan_api::json::{Json as _, has_labels, selects};
 use sampan_api::{GroupVersionResource, Target};
 use sampan_diagnose::{Failure, Kind, Query};
 use sampan_types::app::App;
+use sampan_updates::WaitingUpdate;
 use serde_json::{Value, json};
 
 use crate::links::{self, Link};
@@ -18,6 +20,7 @@ const WORKLOADS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonS
 const BUILT_IN_CONTROLLERS: [&str; 4] = ["ReplicaSet", "StatefulSet", "DaemonSet", "Job"];
 const ROUTES: [Kind; 3] = [Kind::Ingress, Kind::IngressRoute, Kind::HTTPRoute];
 const MAX_LINKS: usize = 6;
+const UPDATES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a row draws on beside its workload. Each is empty if it cannot be read.
 #[derive(Default)]
@@ -35,14 +38,15 @@ pub(crate) async fn apps(dashboard: &Dashboard, namespace: &str) -> Result<Value
     let source = &dashboard.source;
     let list =
         |kind: Kind| async move { source.fetch(&Query::List(kind, namespace.to_owned())).await };
-    let (workloads, pods, routes, services, pod_metrics, claims, hosts) = tokio::join!(
+    let (workloads, pods, routes, services, pod_metrics, claims, hosts, updates) = tokio::join!(
         join_all(WORKLOADS.map(list)),
         list(Kind::Pod),
         join_all(ROUTES.map(list)),
         list(Kind::Service),
         pod_metrics(dashboard, namespace),
         crate::volumes::volumes(source, namespace),
-        crate::certificates::hosts(source, namespace)
+        crate::certificates::hosts(source, namespace),
+        waiting_updates(dashboard)
     );
 
     let hosts = hosts.as_array().into_iter().flatten();
@@ -69,7 +73,7 @@ pub(crate) async fn apps(dashboard: &Dashboard, namespace: &str) -> Result<Value
     }
     let pods = related.pods.iter().filter_map(operated);
     rows.extend(pods.map(|pod| row(Kind::Pod, &pod, &related)));
-    add_app_totals(&mut rows, related.claims);
+    add_app_totals(&mut rows, related.claims, &updates);
     let linked = BTreeSet::from_iter(rows.iter().filter(|row| row.has("link")).map(app_of));
     rows.sort_by_cached_key(|row| {
         (
@@ -86,8 +90,8 @@ fn app_of(row: &Value) -> [String; 2] {
     ["app", "namespace"].map(|field| row.text(field).to_owned())
 }
 
-/// Adds the disk and the backup of its whole app to each row. A claim that several services share counts once.
-fn add_app_totals(rows: &mut [Value], claims: &[Value]) {
+/// Adds the disk, the backup and the waiting update of its whole app to each row. A claim that several services share counts once.
+fn add_app_totals(rows: &mut [Value], claims: &[Value], updates: &BTreeMap<App, WaitingUpdate>) {
     let mut by_app = BTreeMap::<_, Vec<Value>>::new();
     for row in &*rows {
         let names = by_app.entry(app_of(row)).or_default();
@@ -101,7 +105,26 @@ fn add_app_totals(rows: &mut [Value], claims: &[Value]) {
         let own = Vec::from_iter(claims.iter().filter(is_own));
         row["appDisk"] = disk(&own).into();
         row["appBackup"] = backup(&own).into();
+
+        let id = app_of(row);
+        let mut updates = updates.iter();
+        let update = updates.find(|(app, _)| id == [app.title(), app.namespace.as_str()]);
+        row["appUpdate"] = json!(update.map(|(_, update)| &update.images));
     }
+}
+
+/// Empty if they cannot be read, as with a kubeconfig for one namespace. The page never calls an app up to date.
+async fn waiting_updates(dashboard: &Dashboard) -> BTreeMap<App, WaitingUpdate> {
+    let client = dashboard.client.clone();
+    let Some(client) = client.or_else(|| dashboard.source.remote_client()) else {
+        return BTreeMap::new();
+    };
+    match tokio::time::timeout(UPDATES_TIMEOUT, sampan_updates::waiting(&client)).await {
+        Ok(Ok(updates)) => return updates,
+        Ok(Err(error)) => tracing::debug!(%error, "cannot read the waiting updates"),
+        Err(_) => tracing::debug!("cannot read the waiting updates in time"),
+    }
+    BTreeMap::new()
 }
 
 /// Empty if they cannot be read.
@@ -327,7 +350,7 @@ mod tests {
 
         // Two services of one app share the claims.
         let mut rows = [full.clone(), full.clone()];
-        add_app_totals(&mut rows, &claims);
+        add_app_totals(&mut rows, &claims, &BTreeMap::new());
         assert_eq!(rows[1]["appDisk"], full["disk"]);
         assert_eq!(full["links"], json!(["http://a/db"]));
 

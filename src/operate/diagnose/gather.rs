@@ -174,6 +174,14 @@ impl Source {
         self
     }
 
+    /// An API client with the same credentials. `None` inside a server, where it would bypass [`Self::redacted`].
+    pub fn remote_client(&self) -> Option<Client> {
+        match &self.backend {
+            Backend::Https(transport) => Some(Client::new(Arc::new(transport.clone()))),
+            Backend::InProcess(_) => None,
+        }
+    }
+
     pub fn server(&self) -> &str {
         &self.server
     }

@@ -1,7 +1,8 @@
 //! `sampan app updates`, `compose pull` and the weekly message, against Debian's registry.
 
 use std::fs;
-use std::process::Command;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -9,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::wait_ready;
 use crate::support::distribution::{ADDRESS, Distribution, PASSWORD, USER};
+use crate::support::machine::Ended;
 use crate::support::netns::{self, Namespace};
 use crate::support::ntfy::Ntfy;
 use crate::support::process::{ANY_DISK, Sampan};
@@ -40,6 +42,7 @@ fn updates_are_noticed_and_never_applied_unasked() {
     unchanged_tags_cost_no_pull(machine, &registry);
     a_new_image_for_another_platform_is_no_update(machine, &registry);
     let report = a_new_image_is_listed_and_not_downloaded(machine, &registry);
+    the_local_dashboard_names_the_images(machine);
     the_weekly_message_names_the_apps(machine, &ntfy);
     the_printed_commands_apply_the_updates(machine, &report);
     a_digest_that_has_left_the_registry_has_a_cure(machine, &registry);
@@ -254,6 +257,28 @@ fn a_new_image_is_listed_and_not_downloaded(machine: &Machine, registry: &Distri
     let stored = machine.server.get(RECORD).unwrap();
     assert_eq!(stored.matches("\"updateAvailable\"").count(), 3, "{stored}");
     report
+}
+
+fn the_local_dashboard_names_the_images(machine: &Machine) {
+    let line = format!("exec {} dashboard", env!("CARGO_BIN_EXE_sampan"));
+    let mut dashboard = Ended(machine.shell(&line).stdout(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(dashboard.0.stdout.take().unwrap()).lines();
+    let link =
+        lines.find_map(|line| Some(line.unwrap().strip_prefix("One-time link: ")?.to_owned()));
+    let curl = "curl -sf --noproxy '*' -b cookies -c cookies";
+    machine.run(&format!("{curl} '{}'", link.unwrap()));
+
+    let expected = json!({"always": [WEB], "cached": [WEB], "notes": [APP], "own": null});
+    eventually("each row has the update of its app", || {
+        let text = attempt(&mut machine.shell(&format!("{curl} http://127.0.0.1:8480/api/apps")))?;
+        let rows: Vec<Value> = serde_json::from_str(&text).unwrap();
+        let updates = rows
+            .iter()
+            .map(|row| (row["app"].as_str().unwrap(), row["appUpdate"].clone()));
+        (Value::from_iter(updates) == expected)
+            .then_some(())
+            .ok_or(text)
+    });
 }
 
 fn the_weekly_message_names_the_apps(machine: &Machine, ntfy: &Ntfy) {

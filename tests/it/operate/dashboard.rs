@@ -53,6 +53,7 @@ fn a_paired_phone_sees_the_apps_until_it_is_revoked() {
     browser.click("#pair");
     the_page_fits_a_phone(&browser);
     failed_requests_are_unknown(&browser);
+    a_waiting_update_is_shown_until_it_is_applied(server, &browser);
 
     links_work_once_and_expire(&lan, server, &link);
     it_reads_no_other_secret_and_changes_nothing(server);
@@ -237,6 +238,39 @@ fn failed_requests_are_unknown(browser: &Browser<'_>) {
     browser.wait_for("#nodes .pill", "unknown");
     screenshot(browser, "published-unknown");
     browser.open(URL);
+}
+
+/// The image is an import, which no check looks up, so the test writes the finding. `apps::updates` has a real one.
+fn a_waiting_update_is_shown_until_it_is_applied(server: &Sampan, browser: &Browser<'_>) {
+    run(&mut sampan(server, "app updates photos"));
+    let set = |field: &str, value: serde_json::Value| {
+        let patch = serde_json::json!([{"op": "add", "path": format!("/images/0/{field}"), "value": value}]);
+        run(&mut server.kubectl(&format!("patch updatecheck cluster --type=json -p {patch}")));
+    };
+    let expect_marks = |expected: &[&str]| {
+        let marked = "[...document.querySelectorAll('#apps li:has(.update) strong')].map(name => name.textContent)";
+        eventually(&format!("{expected:?} have an update"), || {
+            let names = browser.evaluate(marked);
+            (names == serde_json::json!(expected))
+                .then_some(())
+                .ok_or(names.to_string())
+        });
+    };
+
+    set(
+        "update",
+        serde_json::json!({"digest": "sha256:new", "id": "sha256:id", "seenAt": "2026-01-01T00:00:00Z"}),
+    );
+    expect_marks(&["photos"]);
+    browser.wait_for("#apps .update", "update available");
+    assert_eq!(
+        browser.evaluate("document.documentElement.scrollWidth"),
+        375
+    );
+    screenshot(browser, "published-update");
+
+    set("running", "sha256:earlier".into());
+    expect_marks(&[]);
 }
 
 /// Termination messages, start errors and the output of probes all hold the Secret's value.

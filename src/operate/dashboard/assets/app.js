@@ -235,15 +235,15 @@ function describeApp(workloads) {
   const services = workloads.map(describeService);
   const rank = ({ state }) => ["up", "unknown", "starting", "degraded", "down"].indexOf(state);
   const worst = services.reduce((first, second) => (rank(second) > rank(first) ? second : first));
-  const { namespace, appDisk, appBackup } = workloads[0];
+  const { namespace, appDisk, appBackup, appUpdate: update } = workloads[0];
   const title = titleOf(worst);
-  if (services.length === 1) return { ...worst, title, services };
+  if (services.length === 1) return { ...worst, title, services, update };
 
   const id = `${namespace}/${title}`;
   return {
     ...describePast(services),
     ...describeUsage({ memory: sum(workloads.map(({ memory }) => memory ?? 0)), disk: appDisk, backup: appBackup }),
-    id, title, namespace, services, state: worst.state,
+    id, title, namespace, services, update, state: worst.state,
     isOpen: opened.get(id) ?? services.some(isCurrent),
     hasEvidence: services.some(({ hasEvidence }) => hasEvidence),
     problem: worst.problem ?? services.find(({ problem }) => problem)?.problem,
@@ -275,11 +275,12 @@ const stateName = ({ state, hasEvidence }) => (state === "up" && !hasEvidence ? 
 
 /** The row of an app or a service. `heading` is what a click on the row activates, and `note` follows the links. */
 function row(item, className, heading, note) {
-  const { links, state, restarts, problem } = item;
+  const { links, state, restarts, problem, update } = item;
   const link = (url) => element("a", { class: "open", href: url, target: "_blank", rel: "noreferrer" }, url.replace(/^https?:\/\/|\/$/g, ""));
   return element("li", { class: `${APP_STATES[state]} ${className}`.trim() },
     span("pill", stateName(item)), heading,
-    element("div", { class: "about" }, links.map(link), note),
+    element("div", { class: "about" }, links.map(link), note,
+      update && element("span", { class: "update", title: `Newer: ${update.join(", ")}. "sudo sampan app updates" prints the command.` }, "update available")),
     uptimeBars(item), span("uptime", item.uptime || "–"),
     element("div", { class: "facts" },
       fact("restarts", ["", restarts == null ? "" : `${restarts}`, restarts === 1 ? "restart" : "restarts"]),

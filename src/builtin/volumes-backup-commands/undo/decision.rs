@@ -97,7 +97,10 @@ pub(super) fn claims_of_subject(
                 own.iter()
                     .any(|object| workload::writes_to_claim(object, claim))
             });
-            Some(UndoError::AppWithoutVolume(app.to_string()))
+            Some(UndoError::AppWithoutVolume {
+                app: app.to_string(),
+                rollback: workload::rollback_advice(&own),
+            })
         }
         UndoSubject::Claim(name) => {
             keep(&|claim| claim == name);
@@ -111,7 +114,11 @@ pub(super) fn claims_of_subject(
                 return Err(UndoError::ComposeService(object.name().to_owned()));
             }
             keep(&|claim| workload::uses_claim(object, claim));
-            Some(UndoError::WorkloadWithoutClaim(name.clone()))
+            Some(UndoError::WorkloadWithoutClaim {
+                workload: name.clone(),
+                rollback: workload::rollback_advice(&[object]),
+                app: App::of(object).arguments(),
+            })
         }
     };
     match if_none {

@@ -70,7 +70,10 @@ pub(super) fn prepare(
             return Err(UndoError::ForeignOwner(bounded(&owner, MAX_OWNER_BYTES)));
         }
         if object["spec"]["paused"] == true {
-            return Err(UndoError::Paused(workload_of(&object)));
+            return Err(UndoError::Paused {
+                workload: workload_of(&object),
+                command: workload::rollout_command("resume", &object),
+            });
         }
         if object["kind"] == "Job" && workload::is_of_project(&object) {
             plan.jobs.push(suspended_copy(object));

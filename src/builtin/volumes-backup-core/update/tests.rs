@@ -705,3 +705,21 @@ fn a_projects_volume_without_a_record_needs_a_decision() {
     claims[1].has_opted_out = true;
     assert_eq!(plan.check_covers(&claims, &both), Ok(()));
 }
+
+#[test]
+fn the_advice_for_a_rollback_names_its_workload() {
+    let advice = |kind: &str, annotations: serde_json::Value| {
+        let metadata =
+            serde_json::json!({"name": "web", "namespace": "home", "annotations": annotations});
+        super::workload::rollback_advice(&[
+            &serde_json::json!({"kind": kind, "metadata": metadata}),
+        ])
+    };
+    let none = || serde_json::Value::Null;
+    assert!(
+        advice("Deployment", none()).ends_with("`kubectl rollout undo deployment/web -n home`")
+    );
+    assert_eq!(advice("CronJob", none()), "apply its earlier manifest");
+    let release = serde_json::json!({"meta.helm.sh/release-name": "$(id)"});
+    assert!(advice("Deployment", release).ends_with("`helm rollback '$(id)' -n home`"));
+}

@@ -126,22 +126,24 @@ pub enum UndoError {
     OfOtherWorkload { workload: String, app: String },
     #[error("{0} would repeat the update; first revert the image there")]
     ForeignOwner(String),
-    #[error("{0} is paused; first run `kubectl rollout resume`")]
-    Paused(String),
+    #[error("{workload} is paused; first run `{command}`")]
+    Paused { workload: String, command: String },
     #[error(
         "nothing was changed: --exclude {0:?} names no workload or volume of this undo; see `sampan app list`"
     )]
     UnknownExclusion(String),
     #[error("there is no {name} in namespace {namespace}")]
     NoSubject { name: String, namespace: String },
+    #[error("{app} writes to no volume, and so has no snapshot; {rollback}")]
+    AppWithoutVolume { app: String, rollback: String },
     #[error(
-        "{0} writes to no volume, and so has no snapshot; `helm rollback` or `kubectl rollout undo` brings back its images"
+        "{workload} has no claim, and so no snapshot; {rollback}, or run `sampan app undo {app}` for its whole app with the data"
     )]
-    AppWithoutVolume(String),
-    #[error(
-        "{0} has no claim, and so no snapshot; `kubectl rollout undo` brings back its images, and `sampan app undo` also the data of its app"
-    )]
-    WorkloadWithoutClaim(String),
+    WorkloadWithoutClaim {
+        workload: String,
+        rollback: String,
+        app: String,
+    },
     #[error("{0} is a Compose service; run `sampan compose undo` in its project's directory")]
     ComposeService(String),
 }

@@ -1,6 +1,6 @@
 //! Names the containers of workloads across their rollouts, and reads and sets their images. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::json::Json as _;
 use sampan_types::app::workload_of;
@@ -88,6 +88,37 @@ pub fn set_images(object: &mut Value, choose: impl Fn(&str, &str) -> Option<Stri
         }
     }
     is_changed
+}
+
+/// `kubectl rollout VERB` for this workload, for the owner to paste.
+pub fn rollout_command(verb: &str, object: &Value) -> String {
+    format!(
+        "kubectl rollout {verb} {} -n {}",
+        shell_word(&workload_of(object).to_lowercase()),
+        shell_word(object.namespace())
+    )
+}
+
+/// Tells the owner how these workloads get their earlier images without an undo.
+pub fn rollback_advice(objects: &[&Value]) -> String {
+    let command = |object: &&Value| match object.annotation("meta.helm.sh/release-name") {
+        Some(release) => Some(format!(
+            "`helm rollback {} -n {}`",
+            shell_word(release),
+            shell_word(object.namespace())
+        )),
+        None => ["Deployment", "StatefulSet", "DaemonSet"]
+            .contains(&object.text("kind"))
+            .then(|| format!("`{}`", rollout_command("undo", object))),
+    };
+    let commands = BTreeSet::from_iter(objects.iter().filter_map(command));
+    if commands.is_empty() {
+        return "apply its earlier manifest".to_owned();
+    }
+    format!(
+        "for the earlier images, run {}",
+        Vec::from_iter(commands).join(" or ")
+    )
 }
 
 pub fn uses_claim(object: &Value, claim: &str) -> bool {

@@ -211,8 +211,8 @@ fn list(
             format!("{bound}{}", crate::backup::size(size.bytes)),
             sampan_api::table::human_duration(age),
             shown(data),
-            status,
-            way_back(data, inventory),
+            crate::wording::adapt_cell(&status),
+            crate::wording::adapt_cell(&way_back(data, inventory)),
         ]);
     }
     if objects.is_none() {

@@ -10,7 +10,9 @@ use sampan_volumes_backup_commands::Operator;
 use sampan_volumes_backup_core::plan::titles::VolumeTitles;
 
 /// The subcommands whose messages are adapted.
-const COMMANDS: [&str; 6] = ["app", "volume", "backup", "compose", "undo", "restore"];
+const COMMANDS: [&str; 7] = [
+    "app", "volume", "backup", "compose", "undo", "restore", "replaced",
+];
 
 static WORDING: LazyLock<RwLock<Option<Wording>>> = LazyLock::new(RwLock::default);
 
@@ -85,6 +87,14 @@ pub(crate) fn adapt(text: &str) -> String {
     match WORDING.read().as_ref() {
         Some(wording) if !text.starts_with(['{', '[']) => wording.adapt(text),
         _ => text.to_owned(),
+    }
+}
+
+/// Adapts a table's cell, which may be a command by itself.
+pub(crate) fn adapt_cell(text: &str) -> String {
+    match WORDING.read().as_ref() {
+        Some(wording) => wording.command(&wording.adapt(text)),
+        None => text.to_owned(),
     }
 }
 

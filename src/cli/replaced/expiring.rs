@@ -8,7 +8,7 @@ use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes_backup_node::local_copy::{LocalCopy, Upload};
 use serde_json::{Value, json};
 
-use crate::{confirm, print};
+use crate::{confirm, print, wording};
 
 /// Without those that are being taken.
 pub(super) fn update_copies(agent_dir: &Path) -> anyhow::Result<Vec<LocalCopy>> {
@@ -33,7 +33,7 @@ pub(super) fn list(
             sampan_api::table::human_duration(Timestamp::now().duration_since(since).as_secs());
         rows.push(
             [kind, &age, &path.to_string_lossy(), status, &command]
-                .map(|text| text.replace(is_unprintable, "?")),
+                .map(|text| wording::adapt_cell(text).replace(is_unprintable, "?")),
         );
     };
     for LocalCopy {

@@ -39,6 +39,8 @@ impl Reference<'_> {
 pub(super) struct References<'a> {
     user: &'a Value,
     all: Vec<Reference<'a>>,
+    /// What could be host names in its containers' environments and command lines.
+    hosts: Vec<&'a str>,
 }
 
 impl<'a> References<'a> {
@@ -46,6 +48,7 @@ impl<'a> References<'a> {
         let mut references = Self {
             user,
             all: Vec::new(),
+            hosts: possible_hosts(user),
         };
         if !PASSIVE_KINDS.contains(&user.text("kind")) {
             for (key, value) in user.as_object().into_iter().flatten() {
@@ -89,6 +92,12 @@ impl<'a> References<'a> {
                     && workload::uses_claim(self.user, object.name())
             }
             super::VOLUME => self.user.text("spec.volumeName") == object.name(),
+            "Service" => self.hosts.iter().any(|host| {
+                let mut labels = host.split('.');
+                labels.next() == Some(object.name())
+                    && labels.next().unwrap_or(self.user.namespace()) == object.namespace()
+                    && labels.next().is_none_or(|label| label == "svc")
+            }),
             // An Ingress names Traefik's objects in its annotations.
             "Middleware" | "TLSOption" | "ServersTransport" => {
                 let name = format!("{}-{}@", object.namespace(), object.name());
@@ -112,6 +121,22 @@ impl<'a> References<'a> {
         services.peek().is_some()
             && services.all(|service| objects.iter().any(|object| service.is_to(&object.saved)))
     }
+}
+
+fn possible_hosts(user: &Value) -> Vec<&str> {
+    let lists = workload::CONTAINER_LISTS.iter();
+    let containers = lists.flat_map(|list| workload::pod_spec(user).list(list));
+    let texts = containers.flat_map(|container| {
+        let values = container.list("env").iter().map(|entry| &entry["value"]);
+        values
+            .chain(container.list("command"))
+            .chain(container.list("args"))
+    });
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-._".contains(letter);
+    let words = texts
+        .filter_map(Value::as_str)
+        .flat_map(|text| text.split(is_separator));
+    words.filter(|word| !word.is_empty()).collect()
 }
 
 fn hint_of_kind(kind: &str) -> String {

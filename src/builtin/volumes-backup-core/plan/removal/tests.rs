@@ -278,3 +278,26 @@ fn a_removal_goes_on_with_a_claim_that_only_its_owner_tied_to_the_app() {
     objects[1]["metadata"]["ownerReferences"].take();
     assert!(cluster(&objects[1..]).continues(&earlier, &BTreeMap::new()));
 }
+
+#[test]
+fn a_service_that_another_app_names_as_a_host_stays() {
+    let env = |value: &str| json!({"env": [{"name": "DB", "value": value}]});
+    for (namespace, container, is_used) in [
+        ("home", env("postgres://me@db:5432/x"), true),
+        ("home", json!({"args": ["--host=db.home"]}), true),
+        ("shop", env("db.home.svc.cluster.local."), true),
+        ("shop", env("db"), false),
+        ("home", env("db.example.org db.home.test my-db db_1"), false),
+    ] {
+        let mut other = deployment("other", json!([]));
+        other["metadata"]["namespace"] = namespace.into();
+        other["spec"]["template"]["spec"]["containers"] = json!([container]);
+        let service = object("Service", "db", json!({"selector": {"app": "db"}}));
+        let planned = plan(&[deployment("db", json!([])), service, other], "db").unwrap();
+        assert_eq!(
+            planned.kept.contains_key("Service db"),
+            is_used,
+            "{container}"
+        );
+    }
+}

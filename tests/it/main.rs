@@ -34,6 +34,7 @@ mod apps {
     pub mod house;
     pub mod plug;
     pub mod quota;
+    pub mod removal;
     pub mod rolling;
     pub mod two_nodes;
     pub mod updates;

@@ -62,6 +62,7 @@ pub(super) const TABLE: &[Event] = &[
     slow("compose-undo", super::undo::by_compose),
     slow("helm-undo", super::undo::by_helm),
     slow("shared-undo", super::undo::beside_another_project),
+    slow("app-remove", notes::remove_and_bring_back),
     quick("volume-move", volume_move),
     slow("app-move", super::moving::through_a_power_cut),
     slow("ca-rotation", ca_rotation),
@@ -81,7 +82,7 @@ pub(super) const TABLE: &[Event] = &[
 pub(super) const MEASURE: Event = slow("measure", year::measure);
 
 pub(super) const MACHINES: Range<usize> = 0..AGENT + 1;
-const SERVERS: Range<usize> = 0..AGENT;
+pub(super) const SERVERS: Range<usize> = 0..AGENT;
 const CLAIM: &str = "data-db-0";
 /// Some outages end before a node is declared dead, and some after its Pods have been replaced.
 const OUTAGE_SECONDS: Range<u64> = 1..45;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use super::checks;
+use super::checks::{self, poll};
+use super::events::{SERVERS, pick};
 use super::setup::{AGENT, House, IMAGE};
 use crate::support::run;
 
@@ -44,5 +45,32 @@ pub(super) fn check(house: &House) {
         checks::stored_commits(house, HOST),
         BTreeSet::from_iter(1..=number),
         "notes are lost"
+    );
+}
+
+/// The owner removes the app on any server, and brings it back by the printed command. The checks then count its records.
+pub(super) fn remove_and_bring_back(house: &mut House) {
+    let server = pick(house, SERVERS);
+    let server = &house.machines[server];
+    let said = server.shell("sampan app remove notes --yes 2>&1");
+    println!("{said}");
+
+    poll("the app no longer answers", || {
+        match house.laptop.get(HOST) {
+            Ok(page) => Err(page),
+            Err(_) => Ok(()),
+        }
+    });
+    let apps = server.shell("sampan app list");
+    assert!(!apps.contains("notes"), "{apps}");
+    // Backups go on without it, and this one must not take the place of its way back.
+    server.shell("sampan backup now");
+
+    let command = said
+        .lines()
+        .find(|line| line.starts_with("  sampan restore "));
+    println!(
+        "{}",
+        server.shell(&format!("echo y | {} 2>&1", command.unwrap()))
     );
 }

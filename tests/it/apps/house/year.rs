@@ -1,4 +1,4 @@
-//! The plan `year`: 13 months and 60 other events, and what the nodes use at its start and its end.
+//! The plan `year`: 13 months and over 60 other events, and what the nodes use at its start and its end.
 
 use super::events::TABLE;
 use super::setup::House;
@@ -11,7 +11,7 @@ const PLAN: &str = "
     month new-disk new-image ca-rotation restart
     month boot-last-year volume-restore new-image power-cut
     month offline-boot slow-uplink restart new-image undo compose-undo helm-undo shared-undo
-    month restore new-image new-address restart
+    month restore new-image new-address app-remove restart
     month dead-agent shed-boots-offline volume-move restart
     month new-router restart no-registry new-image
     month lost-quorum restart pulled-cable new-image

@@ -31,6 +31,7 @@ mod apps {
     pub mod cron_zone;
     pub mod disturbed;
     pub mod drivers;
+    pub mod everyday;
     pub mod house;
     pub mod plug;
     pub mod quota;

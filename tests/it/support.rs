@@ -12,6 +12,7 @@ pub mod load;
 pub mod machine;
 pub mod netns;
 pub mod ntfy;
+pub mod page;
 pub mod power;
 pub mod process;
 pub mod registry;

@@ -109,6 +109,11 @@ impl Operator {
         self.check_trash(plan).await
     }
 
+    /// Prints a line in place of the progress bar.
+    pub fn note(&self, text: &str) {
+        self.console.note(text);
+    }
+
     async fn get_json(&self, target: &Target) -> anyhow::Result<Option<Value>> {
         let body = optional(self.client.get_raw(target).await)?;
         Ok(body.map(|body| serde_json::from_slice(&body)).transpose()?)

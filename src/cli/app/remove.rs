@@ -23,7 +23,7 @@ use sampan_volumes_backup_repository::branch::await_branch;
 use sampan_volumes_backup_repository::config::Config;
 
 use crate::backup::{self, scratch_parent};
-use crate::{print, volume, wording};
+use crate::{volume, wording};
 use report::WayBack;
 
 const NO_BACKUP: &str = "no-backup";
@@ -151,7 +151,7 @@ impl Removal<'_> {
             snapshot_days,
         };
         // Before anything goes, because a power cut leaves no time for it.
-        print::warn(format_args!(
+        self.operator.note(&format!(
             "If this is interrupted, run it again, or bring {title} back with `{}`.",
             report::restore_command(&plan, &file)
         ));

@@ -50,8 +50,9 @@ impl Terminal {
 }
 
 fn bar(Progress { phase, done, total }: &Progress) -> String {
+    let phase = crate::wording::adapt(phase);
     if *total == 0 {
-        return phase.clone();
+        return phase;
     }
     let done = *done.min(total);
     let filled = (u128::from(done) * u128::from(BAR_WIDTH) / u128::from(*total)) as usize;

@@ -54,6 +54,7 @@ fn the_everyday_tasks_work_as_they_are_written() {
                 steps.expect("only console blocks are followed"),
             );
         }
+        assert!(!screen.contains("data-"), "a hashed name in: {screen}");
         home.verify(heading, &screen);
 
         assert_eq!(home.get("data/index.html"), "Buy milk\n", "after {heading}");

@@ -48,7 +48,9 @@ fn a_removal_never_loses_the_only_copy() {
     // Only the snapshot from after the Pod's end has its last record.
     let said = shell(server, REMOVE).unwrap();
     assert!(
-        said.contains("DELETED at once") && !said.contains("The trash keeps"),
+        said.contains("DELETED at once")
+            && said.contains("only from a snapshot")
+            && !said.contains("The trash keeps"),
         "{said}"
     );
     wait_for_an_empty_trash(server);

@@ -159,6 +159,9 @@ impl WayBack<'_> {
                 after(trash::TTL)
             ));
         }
+        lines.extend(self.evicted.iter().map(|claim| {
+            format!("The trash had no space for {claim}, so its data can come back only from a snapshot.")
+        }));
         if let Some(days) = self.snapshot_days.filter(|_| !plan.claims.is_empty()) {
             lines.push(format!(
                 "The repository keeps the snapshots until {}.",

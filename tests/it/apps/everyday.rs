@@ -126,6 +126,14 @@ impl Home {
         match heading {
             "Update an app" => assert_eq!(self.get("version"), "2"),
             "Restore a file" => assert_eq!(self.get("data/other"), "later\n"),
+            "Move an app to another machine" => {
+                let moved = self.machines[1].shell(&format!("cd {HOME}/notes; ls . data"));
+                assert!(
+                    moved.contains("compose.yaml") && moved.contains("other"),
+                    "{moved}"
+                );
+                self.run("echo outdated >data/index.html");
+            }
             "Remove an app" => {
                 eventually("the app no longer answers", || {
                     match self.try_get("version") {

@@ -23,6 +23,7 @@ use crate::{pod, user_namespaces};
 use record::Setup;
 pub use record::{OciRuntime, Record, Status};
 
+const APPARMOR_PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 /// How long after the start of a trial Pods still wait for its result. Then they get runc.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
@@ -59,10 +60,28 @@ pub(super) fn fallback_dir(agent_dir: &Path) -> PathBuf {
 /// Whether a Pod requests a protection that is only known to work under runc.
 pub(crate) fn needs_runc(pod: &Pod) -> bool {
     let spec = pod::spec(pod);
-    let containers = spec.containers.iter().chain(pod::init_containers(pod));
-    let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
+    let containers = || spec.containers.iter().chain(pod::init_containers(pod));
+    let mut mounts = containers().flat_map(|container| container.volume_mounts.iter().flatten());
+    let mut contexts = containers().filter_map(|container| container.security_context.as_ref());
     user_namespaces::is_requested(pod)
         || mounts.any(|mount| mount.recursive_read_only.as_deref() == Some("Enabled"))
+        || (contexts.any(|context| context.allow_privilege_escalation == Some(false))
+            && may_confine_crun(Path::new(APPARMOR_PROFILES)))
+}
+
+/// Whether AppArmor has a profile for crun, as on Debian 13 and Ubuntu 24.04, or its list cannot be read.
+///
+/// Under no-new-privileges, crun then stacks the container's profile on its own. containerd's rules do not match the stacked
+/// label, so the container starts, but its processes cannot signal each other.
+fn may_confine_crun(profiles: &Path) -> bool {
+    let is_for_crun = |line: &str| {
+        line.split(' ')
+            .next()
+            .is_some_and(|name| Path::new(name).ends_with(CRUN))
+    };
+    disk::read_text(profiles).map_or(true, |list| {
+        list.unwrap_or_default().lines().any(is_for_crun)
+    })
 }
 
 impl RuntimeSelector {
@@ -333,6 +352,21 @@ mod tests {
         }
         finish(&selector, 1, Status::Failed(String::new()));
         assert!(selector.avoids_crun());
+    }
+
+    #[test]
+    fn only_a_profile_of_crun_or_an_unreadable_list_keeps_hardened_pods_on_runc() {
+        let agent = Agent::new("apparmor");
+        let profiles = agent.0.join("profiles");
+        assert!(!may_confine_crun(&profiles) && may_confine_crun(&agent.0));
+        for (list, is_confined) in [
+            ("runc (unconfined)\ncrun (unconfined)", true),
+            ("/usr/bin/crun (enforce)", true),
+            ("crunch (enforce)", false),
+        ] {
+            agent.write("profiles", list);
+            assert_eq!(may_confine_crun(&profiles), is_confined, "{list}");
+        }
     }
 
     #[test]

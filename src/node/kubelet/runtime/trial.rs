@@ -115,10 +115,9 @@ async fn remove_leftovers(runtime: &Runtime) -> Result<bool, Error> {
 /// Tries the crun at `program`. It has failed only if it fails twice, and runc works in between: a full disk or a missing
 /// image says nothing about crun.
 pub(super) async fn try_crun(runtime: &Runtime, cgroup_parent: &str, program: &Path) -> Status {
-    let version = match crun_version(program).await {
-        Ok(version) => version,
-        Err(status) => return status,
-    };
+    // Only the sandboxes decide: this may have been killed, and containerd may be unable to run a crun that has passed.
+    let version = crun_version(program).await;
+    let passed = || Status::Passed(version.as_deref().unwrap_or("unknown").to_owned());
     let _running = RUNNING.lock().await;
     let prepare = async {
         while let Err(error) = remove_leftovers(runtime).await
@@ -133,19 +132,23 @@ pub(super) async fn try_crun(runtime: &Runtime, cgroup_parent: &str, program: &P
     _ = timeout(TIMEOUT, prepare).await;
 
     if run_once(runtime, cgroup_parent, CRUN).await.is_ok() {
-        return Status::Passed(version);
+        return passed();
     }
     if let Err(failure) = run_once(runtime, cgroup_parent, RUNC).await {
         return Status::Inconclusive(format!("runc fails too: {}", failure.reason));
     }
     match run_once(runtime, cgroup_parent, CRUN).await {
-        Ok(()) => Status::Passed(version),
-        Err(failure) => Status::Failed(failure.reason),
+        Ok(()) => passed(),
+        Err(failure) => Status::Failed(
+            version
+                .err()
+                .map_or(failure.reason, |error| error.to_string()),
+        ),
     }
 }
 
-/// The version that crun prints, or else the result of its trial.
-async fn crun_version(program: &Path) -> Result<String, Status> {
+/// The version that crun prints.
+async fn crun_version(program: &Path) -> std::io::Result<String> {
     let mut command = tokio::process::Command::new(program);
     command
         .arg("--version")
@@ -154,8 +157,8 @@ async fn crun_version(program: &Path) -> Result<String, Status> {
     let shown = format!("{} --version", program.display());
     let output = match timeout(TIMEOUT, command.output()).await {
         Ok(Ok(output)) => output,
-        Ok(Err(error)) => return Err(Status::Inconclusive(format!("{shown}: {error}"))),
-        Err(_) => return Err(Status::Inconclusive(format!("{shown} timed out"))),
+        Ok(Err(error)) => return Err(std::io::Error::other(format!("{shown}: {error}"))),
+        Err(_) => return Err(std::io::Error::other(format!("{shown} timed out"))),
     };
 
     let first_line = |bytes: &[u8]| {
@@ -164,7 +167,9 @@ async fn crun_version(program: &Path) -> Result<String, Status> {
     };
     if !output.status.success() {
         let (status, message) = (output.status, first_line(&output.stderr));
-        return Err(Status::Failed(format!("{shown} ({status}): {message}")));
+        return Err(std::io::Error::other(format!(
+            "{shown} ({status}): {message}"
+        )));
     }
     Ok(first_line(&output.stdout).replace("crun version ", ""))
 }

@@ -190,7 +190,11 @@ impl RuntimeSelector {
             });
 
             let status = trial::try_crun(runtime, cgroup_parent, &crun).await;
-            if status.is_crun() {
+            // A Pod with a mistyped command causes a recheck every ten minutes, which must not wear the disk.
+            let copy = fallback_dir(&self.agent_dir).join(CRUN);
+            let has_copy = self.state.borrow().record.status.is_crun()
+                && matches!(disk::exists(&copy), Ok(true));
+            if status.is_crun() && !has_copy {
                 self.copy_to_fallback(crun).await;
             }
             let is_undecided = status.is_undecided();

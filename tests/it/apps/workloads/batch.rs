@@ -56,8 +56,9 @@ pub fn jobs(space: &Space<'_>) -> String {
 }
 
 pub fn cron_jobs(space: &Space<'_>) -> String {
+    // The Job by hand counts towards the history limit, which must not remove a Job before it has been read.
     space.apply(&format!(
-        "{{apiVersion: batch/v1, kind: CronJob, metadata: {{name: tick}}, spec: {{schedule: '* * * * *', successfulJobsHistoryLimit: 1, \
+        "{{apiVersion: batch/v1, kind: CronJob, metadata: {{name: tick}}, spec: {{schedule: '* * * * *', successfulJobsHistoryLimit: 9, \
          jobTemplate: {{spec: {{template: {{spec: {{restartPolicy: Never, containers: [{{name: main, image: '{IMAGE}', \
          command: ['true']}}]}}}}}}}}}}}}"
     ));

@@ -115,9 +115,10 @@ async fn remove_leftovers(runtime: &Runtime) -> Result<bool, Error> {
 /// Tries the crun at `program`. It has failed only if it fails twice, and runc works in between: a full disk or a missing
 /// image says nothing about crun.
 pub(super) async fn try_crun(runtime: &Runtime, cgroup_parent: &str, program: &Path) -> Status {
-    // Only the sandboxes decide: this may have been killed, and containerd may be unable to run a crun that has passed.
-    let version = crun_version(program).await;
-    let passed = || Status::Passed(version.as_deref().unwrap_or("unknown").to_owned());
+    let version = match crun_version(program).await {
+        Ok(version) => version,
+        Err(reason) => return Status::Failed(reason.to_string()),
+    };
     let _running = RUNNING.lock().await;
     let prepare = async {
         while let Err(error) = remove_leftovers(runtime).await
@@ -132,33 +133,29 @@ pub(super) async fn try_crun(runtime: &Runtime, cgroup_parent: &str, program: &P
     _ = timeout(TIMEOUT, prepare).await;
 
     if run_once(runtime, cgroup_parent, CRUN).await.is_ok() {
-        return passed();
+        return Status::Passed(version);
     }
     if let Err(failure) = run_once(runtime, cgroup_parent, RUNC).await {
         return Status::Inconclusive(format!("runc fails too: {}", failure.reason));
     }
     match run_once(runtime, cgroup_parent, CRUN).await {
-        Ok(()) => passed(),
-        Err(failure) => Status::Failed(
-            version
-                .err()
-                .map_or(failure.reason, |error| error.to_string()),
-        ),
+        Ok(()) => Status::Passed(version),
+        Err(failure) => Status::Failed(failure.reason),
     }
 }
 
-/// The version that crun prints.
+/// The version that crun prints. Fails only if crun itself exits with an error, as without one of its libraries.
+///
+/// If it cannot be started, hangs or is killed, the fault may be the machine's. The sandboxes then decide.
 async fn crun_version(program: &Path) -> std::io::Result<String> {
     let mut command = tokio::process::Command::new(program);
     command
         .arg("--version")
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let shown = format!("{} --version", program.display());
     let output = match timeout(TIMEOUT, command.output()).await {
-        Ok(Ok(output)) => output,
-        Ok(Err(error)) => return Err(std::io::Error::other(format!("{shown}: {error}"))),
-        Err(_) => return Err(std::io::Error::other(format!("{shown} timed out"))),
+        Ok(Ok(output)) if output.status.code().is_some() => output,
+        _ => return Ok("unknown".to_owned()),
     };
 
     let first_line = |bytes: &[u8]| {
@@ -166,9 +163,11 @@ async fn crun_version(program: &Path) -> std::io::Result<String> {
         text.lines().next().unwrap_or_default().to_owned()
     };
     if !output.status.success() {
-        let (status, message) = (output.status, first_line(&output.stderr));
+        let message = first_line(&output.stderr);
         return Err(std::io::Error::other(format!(
-            "{shown} ({status}): {message}"
+            "{} --version ({}): {message}",
+            program.display(),
+            output.status
         )));
     }
     Ok(first_line(&output.stdout).replace("crun version ", ""))

@@ -54,7 +54,8 @@ const REMOVE_CGROUPS: &str = r#"
 name=sampan-$(printf %s "$1/agent" | sha256sum | cut -c1-12)
 status=0
 for group in /sys/fs/cgroup/"$name" /sys/fs/cgroup/*/"$name"; do
-    [ -d "$group" ] || continue
+    # crun also writes into the bare mount point of a hierarchy that is not mounted.
+    stat -fc %T "$group" 2>/dev/null | grep -q ^cgroup || continue
     find "$group" -name freezer.state | while read -r state; do echo THAWED >"$state"; done
     find "$group" -depth -type d -exec rmdir {} + || status=1
 done

@@ -78,12 +78,17 @@ impl Session {
         let Some(node) = local_node(survey) else {
             return Ok(());
         };
-        // A user who may not read the records is told so in the summary.
         let outdated = self
             .operator
             .outdated_project_files(&self.namespace, node, selection)
             .await;
-        let Ok(Some((other, paths))) = outdated else {
+        let outdated = outdated.unwrap_or_else(|error| {
+            self.warn(&format!(
+                "cannot tell whether another node has newer files of this project: {error:#}"
+            ));
+            None
+        });
+        let Some((other, paths)) = outdated else {
             return Ok(());
         };
         let text = format!(

@@ -94,7 +94,9 @@ impl StoredCluster {
         parts.next() == Some("registry") && !matches!(parts.nth(1), Some("events" | "leases"))
     }
 
-    pub fn of(stored: Vec<(String, Value)>) -> Self {
+    pub fn of(mut stored: Vec<(String, Value)>) -> Self {
+        // A backup has its objects in the order of their last writes. A plan and its texts must not depend on that.
+        stored.sort_by(|(key, _), (other, _)| key.cmp(other));
         let objects = stored.into_iter();
         Self(Vec::from_iter(
             objects.filter_map(|(key, saved)| SavedObject::new(&key, saved)),

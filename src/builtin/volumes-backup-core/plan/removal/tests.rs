@@ -60,7 +60,8 @@ fn volume(name: &str) -> [Value; 2] {
 fn cluster(objects: &[Value]) -> StoredCluster {
     let keyed = objects.iter().map(|object| {
         let plural = object.text("kind").to_lowercase() + "s";
-        (format!("/registry/core/{plural}/x"), object.clone())
+        let key = format!("/registry/core/{plural}/{}", object.name());
+        (key, object.clone())
     });
     StoredCluster::of(keyed.collect())
 }
@@ -72,6 +73,17 @@ fn plan(objects: &[Value], name: &str) -> Result<RemovalPlan, RemovalError> {
 
 fn deleted(plan: &RemovalPlan) -> String {
     Vec::from_iter(plan.deleted.iter().map(|(_, object)| object.title())).join(", ")
+}
+
+#[test]
+fn the_plan_does_not_depend_on_which_object_was_written_last() {
+    for names in [["db", "web"], ["web", "db"]] {
+        let objects = names.map(|name| released(deployment(name, json!([]))));
+        assert_eq!(
+            deleted(&plan(&objects, "wiki").unwrap()),
+            "Deployment db, Deployment web"
+        );
+    }
 }
 
 #[test]

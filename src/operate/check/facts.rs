@@ -10,7 +10,7 @@ use sampan_config::{IsDisabled, Settings};
 use sampan_installer::runtime::PrivateRuntime;
 use sampan_kubelet::cgroup::{Hierarchy, RootFault};
 use sampan_kubelet::runtime::binaries;
-use sampan_kubelet::runtime::selection::Record;
+use sampan_kubelet::runtime::selection::{Record, has_crun_containers};
 use sampan_netlink::nft::Family;
 use sampan_netlink::route::Connection;
 use sampan_network::forwarding::{Firewall, MDNS_GROUP, Obstacle, Port, Uplink, legacy};
@@ -68,6 +68,7 @@ pub(super) struct Node {
     pub(super) runtime_error: Option<String>,
     /// The choice between crun and runc; `None` with an external runtime, and before the first start.
     pub(super) selection: Option<Result<Record, String>>,
+    pub(super) has_crun_containers: bool,
     pub(super) is_runtime_upgrade_interrupted: bool,
     /// `None` if no cgroups are mounted.
     pub(super) missing_controllers: Option<Vec<&'static str>>,
@@ -227,6 +228,7 @@ impl Node {
         Self {
             runtime_error: runtime_error(settings),
             selection: runtime_selection(settings),
+            has_crun_containers: has_crun_containers(&settings.agent_dir()),
             is_runtime_upgrade_interrupted: PrivateRuntime::of(&settings.data_dir).is_interrupted(),
             missing_controllers: missing,
             unmounted_controllers: unmounted,

@@ -5,6 +5,7 @@ use std::path::Path;
 use k8s_openapi::jiff::Timestamp;
 use sampan_config::settings::NodeLink;
 use sampan_kubelet::cgroup::RootFault;
+use sampan_kubelet::runtime::selection::Status;
 use sampan_netlink::nft::Family;
 use sampan_network::overlay::VXLAN_PORT;
 use sampan_network::overlay::probe::PathFault;
@@ -101,7 +102,12 @@ fn process(facts: &Facts) -> Outcome {
 fn container_runtime(facts: &Facts) -> Outcome {
     const INTERRUPTED: &str =
         "its upgrade was interrupted: restart sampan to roll it back, and then upgrade again";
+    const STRANDED: &str = "crun has failed its trial, so the Pods that still run on it may not be restarted or stopped. \
+        Install crun again, or remove it: a copy that worked then takes over";
     let node = facts.node.as_ref()?;
+    let has_failed =
+        matches!(&node.selection, Some(Ok(record)) if matches!(record.status, Status::Failed(_)));
+    let stranded = (has_failed && node.has_crun_containers).then_some(STRANDED);
     let interrupted = node.is_runtime_upgrade_interrupted.then_some(INTERRUPTED);
     let fallback = match &node.selection {
         Some(Ok(record)) if record.is_request_unmet() => Some(format!(
@@ -118,6 +124,7 @@ fn container_runtime(facts: &Facts) -> Outcome {
             all(Error, &node.runtime_error),
             all(Warning, interrupted),
             all(Warning, fallback),
+            all(Warning, stranded),
         ]
         .concat(),
     )

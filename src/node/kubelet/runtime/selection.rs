@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::binaries::{self, Binaries, CRUN};
-use super::trial;
+use super::{supervisor, trial};
 use crate::{pod, user_namespaces};
 use record::Setup;
 pub use record::{OciRuntime, Record, Status};
@@ -55,6 +55,12 @@ struct State {
 /// containers of a removed crun could not even be stopped.
 pub(super) fn fallback_dir(agent_dir: &Path) -> PathBuf {
     agent_dir.join("containerd/fallback-bin")
+}
+
+/// Whether crun holds the state of any container of this node.
+pub fn has_crun_containers(agent_dir: &Path) -> bool {
+    let containers = supervisor::state_dir(agent_dir).join(CRUN).join("k8s.io");
+    disk::list(&containers).is_ok_and(|all| all.is_some_and(|all| !all.is_empty()))
 }
 
 /// Whether a Pod requests a protection that is only known to work under runc.

@@ -14,6 +14,7 @@ mod file;
 mod file_guard;
 mod handle;
 mod ledger;
+mod linger;
 mod replica;
 mod rewrite;
 mod rows;

@@ -83,6 +83,8 @@ pub struct Transaction {
     pub guards: Vec<Guard>,
     /// Refused with [`Error::NotLeader`] once this term is over.
     pub term: Option<Term>,
+    /// A single server may delay it briefly, to share the sync of another transaction.
+    pub may_linger: bool,
 }
 
 impl Transaction {
@@ -98,6 +100,7 @@ impl From<Mutation> for Transaction {
             others: Vec::new(),
             guards: Vec::new(),
             term: None,
+            may_linger: false,
         }
     }
 }

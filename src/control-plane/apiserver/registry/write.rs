@@ -664,6 +664,8 @@ impl Call {
         }
         loop {
             let mut transaction = self.fenced(mutation.clone());
+            // Other requests would wait for the riders' locks.
+            transaction.may_linger = locks.is_empty() && self.reports_progress();
             if mutation.expect == Expect::Absent && self.def.is_custom() {
                 // Take the guard first, so that the check sees at least the state that the guard allows.
                 transaction.guards.extend(self.crd_guard());
@@ -678,6 +680,16 @@ impl Call {
                 Err(StoreError::Contended) if Instant::now() < self.deadline => {}
                 result => return Ok(result),
             }
+        }
+    }
+
+    /// Whether the write only reports what has happened to Pods. See docs/decisions/0456-status-writes-share-syncs.md.
+    fn reports_progress(&self) -> bool {
+        match (self.def.group(), &*self.def.plural) {
+            ("apps", _) => self.target.subresource.as_deref() == Some("status"),
+            // The nodes' proxies read EndpointSlices.
+            ("", "endpoints") => true,
+            _ => false,
         }
     }
 

@@ -328,6 +328,7 @@ impl Proposal {
             others: one.others.into_iter().map(Into::into).collect(),
             guards: one.guards.into_iter().map(guard).collect(),
             term: None,
+            may_linger: false,
         });
         Ok(transactions.collect())
     }

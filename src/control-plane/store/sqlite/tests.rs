@@ -212,6 +212,25 @@ fn crash_copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
+async fn a_commit_that_lingers_is_on_disk_when_it_is_answered() {
+    let directory = Directory::new("linger");
+    let after = Directory::new("linger-after");
+    let (store, _) = open(&directory.0, |_| {});
+    let patient = |key| Transaction {
+        may_linger: true,
+        ..put(key, Expect::Absent, "1", Class::Durable).into()
+    };
+    store.transact(patient("/alone")).await.unwrap();
+    crash_copy(&directory.0, &after.0);
+    let (_, sink) = open(&after.0, |_| {});
+    assert!(sink.state.lock().unwrap().contains_key("/alone"));
+
+    let last = store.transact(patient("/last"));
+    store.close();
+    last.await.unwrap();
+}
+
+#[tokio::test]
 async fn a_crash_loses_volatile_values_but_never_reuses_revisions() {
     let directory = Directory::new("crash");
     let after = Directory::new("crash-after");

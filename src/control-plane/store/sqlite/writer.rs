@@ -14,6 +14,7 @@ use super::file::{self, Meta};
 use super::file_guard::FileGuard;
 use super::handle::Shared;
 use super::ledger::{Ledger, Undo};
+use super::linger::Linger;
 use super::rewrite::rewrite_log;
 use super::{SqliteOptions, rows};
 use crate::{Class, Error, Event, Revision, Sink, Transaction};
@@ -60,6 +61,7 @@ const BUSY_AGAIN: Duration = Duration::from_secs(1);
 pub(super) struct Writer {
     connection: Connection,
     queue: Receiver<Command>,
+    linger: Linger<Reply<Revision>>,
     options: SqliteOptions,
     place: FileGuard,
     rescue: Rescue,
@@ -142,6 +144,7 @@ impl Writer {
         let mut writer = Self {
             connection,
             queue,
+            linger: Linger::new(),
             place,
             rescue: Rescue::None,
             shared,
@@ -175,11 +178,12 @@ impl Writer {
                         break;
                     }
                 }
-                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Timeout) => self.offer(Vec::new()),
             }
             self.put_off_work();
             self.write_back();
         }
+        self.commit_lingering();
         self.finish();
     }
 
@@ -206,8 +210,9 @@ impl Writer {
             .volatile_since
             .map(|since| since + self.options.volatile_delay);
         let settle = self.unsettled_since.map(|since| since + self.options.idle);
-        let again = self.rescue.again().into_iter().chain(self.busy_again);
-        match volatile.into_iter().chain(settle).chain(again).min() {
+        let (rescue, linger) = (self.rescue.again(), self.linger.deadline());
+        let times = [volatile, settle, rescue, self.busy_again, linger];
+        match times.into_iter().flatten().min() {
             Some(due) => self.queue.recv_deadline(due),
             None => self
                 .queue
@@ -235,8 +240,9 @@ impl Writer {
                 None
             };
         }
-        if !batch.is_empty() {
-            self.commit(batch);
+        self.offer(batch);
+        if other.is_some() {
+            self.commit_lingering();
         }
         match other {
             None | Some(Command::Commit(..)) => {}
@@ -252,6 +258,17 @@ impl Writer {
             Some(Command::Stop) => return false,
         }
         true
+    }
+
+    /// Commits those of the batch, and of earlier ones, that do not wait for a shared sync.
+    fn offer(&mut self, batch: Vec<Commit>) {
+        let due = self.linger.offer(batch, Instant::now());
+        self.commit(due);
+    }
+
+    fn commit_lingering(&mut self) {
+        let held = self.linger.release();
+        self.commit(held);
     }
 
     /// Loads the state into the sink, and subscribes the sink to later changes.
@@ -289,6 +306,9 @@ impl Writer {
     }
 
     fn commit(&mut self, batch: Vec<Commit>) {
+        if batch.is_empty() {
+            return;
+        }
         if !self.started {
             for (_, reply) in batch {
                 let _ = reply.send(Err(Error::Unavailable));

@@ -121,6 +121,11 @@ const ROWS: &[(&str, &str)] = &[
         r#"k patch deploy web --type=merge -p '{"metadata":{"annotations":{"a":"b"}}}'"#,
         "patched",
     ),
+    // kubectl would take the controller's answer to the last patch for a change.
+    (
+        "k wait deploy web --for=jsonpath={.status.observedGeneration}=$(k get deploy web -o jsonpath={.metadata.generation})",
+        "condition met",
+    ),
     (
         r#"k patch deploy web --type=merge -p '{"metadata":{"annotations":{"a":"b"}}}'"#,
         "patched (no change)",

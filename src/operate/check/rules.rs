@@ -103,7 +103,7 @@ fn container_runtime(facts: &Facts) -> Outcome {
     const INTERRUPTED: &str =
         "its upgrade was interrupted: restart sampan to roll it back, and then upgrade again";
     const STRANDED: &str = "crun has failed its trial, so the Pods that still run on it may not be restarted or stopped. \
-        Install crun again, or remove it: a copy that worked then takes over";
+        Install crun again, or reboot this node";
     let node = facts.node.as_ref()?;
     let has_failed =
         matches!(&node.selection, Some(Ok(record)) if matches!(record.status, Status::Failed(_)));

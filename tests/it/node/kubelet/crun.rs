@@ -161,7 +161,7 @@ fn a_node_takes_crun_where_it_works_and_falls_back_to_runc() {
     start_on(&scene, "early", "restartPolicy: Never, ", "runc");
     let warning =
         "--default-runtime=crun is set, but new Pods run on runc, because crun failed its trial";
-    let remedy = "Install crun again, or remove it";
+    let remedy = "Install crun again, or reboot";
     check_says(&node, &[warning, "unknown version specified", remedy]);
     start_on(&scene, "late", "", "runc");
     let _ = scene.try_exec("moving", "kill 1");

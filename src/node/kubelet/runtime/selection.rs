@@ -146,7 +146,8 @@ impl RuntimeSelector {
         let mut changes = self.state.subscribe();
         let started = changes.borrow().trial_started;
         let deadline = started.unwrap_or_else(Instant::now) + MAX_WAIT;
-        let decided = changes.wait_for(|state| state.record.status != Status::Pending);
+        // An inconclusive trial is soon repeated, and a sandbox that got runc meanwhile would keep it.
+        let decided = changes.wait_for(|state| !state.record.status.is_undecided());
         drop(timeout_at(deadline, decided).await);
 
         // The supervisor takes some seconds to notice that crun was replaced or removed.
@@ -333,6 +334,7 @@ mod tests {
         let selector = agent.start();
         assert!(selector.state.borrow().is_trial_due);
         let begun = Instant::now();
+        selector.update(|state| state.trial_started = Some(begun));
         assert_eq!(selector.handler().await, "");
         assert_eq!(begun.elapsed(), MAX_WAIT);
 
@@ -348,6 +350,19 @@ mod tests {
         assert_eq!(begun.elapsed(), MAX_WAIT);
         agent.write("bin/crun", "upgraded");
         assert_eq!(selector.handler().await, "");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_waits_for_the_repeat_of_an_inconclusive_trial() {
+        let agent = Agent::new("inconclusive");
+        let selector = agent.start();
+        finish(&selector, 1, Status::Inconclusive(String::new()));
+        let repeat = async {
+            tokio::time::sleep(RETRY.delay(0)).await;
+            finish(&selector, 1, Status::Passed("1".to_owned()));
+        };
+        let (handler, ()) = tokio::join!(selector.handler(), repeat);
+        assert_eq!(handler, CRUN);
     }
 
     #[tokio::test(start_paused = true)]

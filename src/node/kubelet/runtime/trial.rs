@@ -121,13 +121,12 @@ pub(super) async fn try_crun(runtime: &Runtime, cgroup_parent: &str, program: &P
     };
     let _running = RUNNING.lock().await;
     let prepare = async {
-        while let Err(error) = remove_leftovers(runtime).await
-            && error
-                .code()
-                .is_none_or(|code| code == tonic::Code::Unavailable)
-        {
+        // containerd accepts calls before it has loaded its sandboxes, and fails them with no particular code.
+        let list = || runtime.list_pod_sandbox(ListPodSandboxRequest::default());
+        while list().await.is_err() {
             sleep(CONTAINERD_POLL_INTERVAL).await;
         }
+        remove_leftovers(runtime).await
     };
     // What this cannot achieve, the sandboxes below report.
     _ = timeout(TIMEOUT, prepare).await;

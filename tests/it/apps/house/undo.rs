@@ -82,7 +82,7 @@ pub(super) fn by_compose(house: &mut House) {
         namespace: "journal",
         database: "statefulset/db",
         apply: format!("sampan compose -f journal.yaml up --no-docker-check --node={node}"),
-        undo: "sampan compose -f journal.yaml undo --yes",
+        undo: "sampan compose -p journal undo --yes",
     };
     installation.run(house);
 }
@@ -211,10 +211,7 @@ impl Installation {
         let key = format!("deployment/{namespace}/app");
         messages::wait_for(house, &key, "firing");
         let received = json!(house.ntfy.messages(messages::TOPIC)).to_string();
-        let command = self
-            .undo
-            .replace(" --yes", "")
-            .replace(" -f journal.yaml", "");
+        let command = self.undo.replace(" --yes", "");
         for part in [
             format!("from registry.test/{namespace}:1"),
             format!("to registry.test/{namespace}:2"),

@@ -6,14 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::ObjectReference;
 use sampan_api::meta::OwnerReference;
-use sampan_api::{Meta, Registry, Target};
+use sampan_api::{Meta, Registry, Target, Verb};
 use sampan_client::{
     Client, DeleteOptions, Error, ListParams, Patch, Propagation, Recorder, optional, unless_gone,
 };
 use serde_json::{Value, json};
 
 use super::CollectorState;
-use super::graph::{DeletionState, FOREGROUND, Node, ORPHAN, Uid, WatchedResource, fits};
+use super::graph::{
+    DeletionState, FOREGROUND, Node, ORPHAN, Uid, WatchedResource, fits, group_version,
+};
 
 /// Max attempts for an object that changes between read and write.
 const CONFLICTS: usize = 10;
@@ -236,17 +238,34 @@ impl Collector {
     }
 
     async fn state_of(&self, reference: &OwnerReference, dependent: &Node) -> Result<Owner, Error> {
-        let known = self.shared.graph().get(&reference.uid).cloned();
-        if let Some(owner) = known.filter(|owner| fits(reference, owner, dependent)) {
-            return Ok(match owner.going {
-                DeletionState::Foreground => Owner::Waiting,
-                _ => Owner::Solid,
-            });
+        match self.observed_state(reference, dependent) {
+            Some(state) => Ok(state),
+            None => self.read_owner(reference, dependent).await,
         }
-        if self.shared.graph().is_gone(&reference.uid) {
-            return Ok(Owner::Absent);
+    }
+
+    /// The owner's state in the graph. A matching UID is not enough: a reference that cannot be resolved must keep its
+    /// dependent, also when the object with that UID is deleted.
+    fn observed_state(&self, reference: &OwnerReference, dependent: &Node) -> Option<Owner> {
+        let (group, version) = group_version(reference);
+        let rows = self.registry.snapshot();
+        let graph = self.shared.graph();
+        let live = graph.get(&reference.uid);
+        let owner = live.or_else(|| graph.deleted(&reference.uid))?;
+        if !fits(reference, owner, dependent) {
+            return None;
         }
-        self.read_owner(reference, dependent).await
+
+        let serves = |version: &str| rows.by_kind(group, version, &owner.row.kind).is_some();
+        if live.is_none() {
+            // An owner that was deleted together with its CRD has no served version left.
+            let crd_is_gone = !serves(&owner.row.resource.version);
+            return (serves(version) || crd_is_gone).then_some(Owner::Absent);
+        }
+        serves(version).then_some(match owner.going {
+            DeletionState::Foreground => Owner::Waiting,
+            _ => Owner::Solid,
+        })
     }
 
     /// Reads an owner that is not in the graph from the API server.
@@ -255,10 +274,7 @@ impl Collector {
         reference: &OwnerReference,
         dependent: &Node,
     ) -> Result<Owner, Error> {
-        let (group, version) = reference
-            .api_version
-            .split_once('/')
-            .unwrap_or(("", &reference.api_version));
+        let (group, version) = group_version(reference);
         let rows = self.registry.snapshot();
         let Some(row) = rows.by_kind(group, version, &reference.kind) else {
             return Ok(Owner::Unknown);
@@ -266,6 +282,11 @@ impl Collector {
         let namespace = dependent.key.namespace();
         if row.is_namespaced() && namespace.is_none() {
             // A cluster-scoped dependent cannot resolve a namespaced owner, so it is left alone.
+            return Ok(Owner::Solid);
+        }
+        let name = reference.name.as_str();
+        if !row.allows(Verb::Get) || name.contains(['/', '%']) || matches!(name, "." | "..") {
+            // No request can look this owner up, so "not found" would not prove that it is gone.
             return Ok(Owner::Solid);
         }
         let target = Target {

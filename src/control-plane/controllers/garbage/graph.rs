@@ -87,7 +87,7 @@ pub(crate) struct Graph {
     dependents: HashMap<String, HashSet<Uid>>,
     /// Owners whose deletion was observed and that still have dependents. If their CRD is deleted too, this is the only
     /// record.
-    gone: HashSet<String>,
+    gone: HashMap<String, Node>,
 }
 
 impl Graph {
@@ -102,9 +102,9 @@ impl Graph {
             .collect()
     }
 
-    /// Whether it is certain that there is no such owner any more.
-    pub(crate) fn is_gone(&self, uid: &str) -> bool {
-        self.gone.contains(uid)
+    /// The last state of an owner whose deletion was observed.
+    pub(crate) fn deleted(&self, uid: &str) -> Option<&Node> {
+        self.gone.get(uid)
     }
 
     fn dependent_uids(&self, uid: &str) -> Vec<Uid> {
@@ -148,11 +148,12 @@ impl Graph {
             return Vec::new();
         };
         let mut doubtful = self.dependent_uids(uid);
-        if !doubtful.is_empty() {
-            self.gone.insert(uid.to_owned());
-        }
+        let has_dependents = !doubtful.is_empty();
         for owner in &node.owners {
             doubtful.extend(self.waiting_owner(&owner.uid));
+        }
+        if has_dependents {
+            self.gone.insert(uid.to_owned(), node);
         }
         doubtful
     }
@@ -235,15 +236,20 @@ impl Graph {
     }
 }
 
-/// Whether a reference matches the owner's kind and name, in a namespace that the dependent may refer to.
+/// The API group and version that a reference names.
+pub(crate) fn group_version(reference: &OwnerReference) -> (&str, &str) {
+    let api_version = &reference.api_version;
+    api_version.split_once('/').unwrap_or(("", api_version))
+}
+
+/// Whether a reference matches the owner's group, kind and name, in a namespace that the dependent may refer to.
 pub(crate) fn fits(reference: &OwnerReference, owner: &Node, dependent: &Node) -> bool {
-    let group = reference
-        .api_version
-        .split_once('/')
-        .map_or("", |(group, _)| group);
+    let (group, _) = group_version(reference);
+    let kind = &owner.row.kind;
     let namespace = &owner.key.namespace;
-    owner.row.kind == reference.kind
-        && (owner.row.resource.group == group || group == "extensions")
+    // Upstream also resolves a kind that is written in lower case.
+    (*kind == reference.kind || kind.to_lowercase() == reference.kind)
+        && owner.row.resource.group == group
         && owner.key.name == reference.name
         && (namespace.is_empty() || *namespace == dependent.key.namespace)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use sampan_client::testing::FakeServer;
 use sampan_client::{Client, DeleteOptions, Propagation, Resource};
@@ -211,6 +211,56 @@ async fn who_has_another_owner_stays_and_who_never_had_one_goes() {
         .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_reference_that_cannot_be_resolved_deletes_nothing() {
+    for how in [Propagation::Background, Propagation::Foreground] {
+        let cluster = Cluster::start();
+        let mut owner = cluster.create(set("web"), &[]).await;
+        owner.block_owner_deletion = None;
+        let mut volume = PersistentVolume {
+            metadata: named("cluster-scoped"),
+            ..PersistentVolume::default()
+        };
+        volume.metadata.owner_references = Some(vec![owner.clone()]);
+        cluster.client.create(&volume).await.unwrap();
+        for (dependent, api_version, kind, name) in [
+            ("goes", "apps/v1", "ReplicaSet", "web"),
+            ("goes-lower-case", "apps/v1", "replicaset", "web"),
+            ("goes-other-name", "apps/v1", "ReplicaSet", "other"),
+            ("goes-other-kind", "apps/v1", "Deployment", "web"),
+            ("stays-group", "v1", "ReplicaSet", "web"),
+            ("stays-kind", "apps/v1", "Unheard", "web"),
+            ("stays-old-group", "extensions/v1beta1", "ReplicaSet", "web"),
+            ("stays-path", "apps/v1", "ReplicaSet", "ns/web"),
+            ("stays-unreadable", "v1", "Binding", "web"),
+            ("stays-version", "apps/v1beta2", "ReplicaSet", "web"),
+        ] {
+            let reference = OwnerReference {
+                api_version: api_version.to_owned(),
+                kind: kind.to_owned(),
+                name: name.to_owned(),
+                ..owner.clone()
+            };
+            cluster.create(pod(dependent), &[reference]).await;
+        }
+
+        // The clock is paused, so a sleep ends only once the collector is idle.
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        cluster.delete::<ReplicaSet>("web", how).await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+
+        assert!(cluster.server.all::<ReplicaSet>().is_empty());
+        assert_eq!(cluster.server.all::<PersistentVolume>().len(), 1);
+        let pods = cluster.server.all::<Pod>().into_iter();
+        let left: Vec<String> = pods.filter_map(|pod| pod.metadata.name).collect();
+        assert_eq!(left.len(), 6, "{how:?}: {left:?}");
+        assert!(
+            left.iter().all(|name| name.starts_with("stays")),
+            "{left:?}"
+        );
+    }
+}
+
 #[test]
 fn a_resource_that_comes_again_as_another_kind_is_followed_anew() {
     let row = |kind: &str| {
@@ -278,8 +328,8 @@ async fn owners_that_went_with_their_kind_are_remembered() {
     assert!(!leaving.is_finished(), "there is one more");
     leaving.await.unwrap();
     let mut graph = shared.graph();
-    assert!(graph.is_gone("parent") && !graph.is_gone("alone"));
-    assert!(graph.get("stays").is_none() && !graph.is_gone("stays"));
+    assert!(graph.deleted("parent").is_some() && graph.deleted("alone").is_none());
+    assert!(graph.get("stays").is_none() && graph.deleted("stays").is_none());
     graph.delete("child");
-    assert!(!graph.is_gone("parent"), "nobody asks any more");
+    assert!(graph.deleted("parent").is_none(), "nobody asks any more");
 }

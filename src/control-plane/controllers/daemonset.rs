@@ -148,7 +148,8 @@ impl Controller<Settings> for DaemonSetController {
         let Some(hash) = plan_revision(observed, spec, &revisions, &mut plan) else {
             return plan;
         };
-        let mut situation = DaemonSetSync::new(observed, spec, hash, now, &mut plan);
+        let equivalent = equivalent_hashes(observed, &revisions, &hash);
+        let mut situation = DaemonSetSync::new(observed, spec, hash, equivalent, now, &mut plan);
         situation.manage(&mut plan);
         if update::is_rolling(spec) {
             update::roll(&mut situation);
@@ -220,13 +221,6 @@ fn plan_revision(
         hash_label: HASH_LABEL,
         collisions: status.collision_count,
     };
-    let hash_of = |revision: &ControllerRevision| {
-        let labels = revision.metadata.labels.as_ref();
-        labels
-            .and_then(|labels| labels.get(HASH_LABEL))
-            .cloned()
-            .unwrap_or_default()
-    };
     match request.find(revisions, &observed.revisions) {
         history::CurrentRevision::Known { revision, renumber } => {
             plan.actions.extend(renumber.map(Step::from));
@@ -249,25 +243,48 @@ fn plan_revision(
     }
 }
 
+fn hash_of(revision: &ControllerRevision) -> String {
+    hash_label(&revision.metadata).cloned().unwrap_or_default()
+}
+
+fn hash_label(metadata: &ObjectMeta) -> Option<&String> {
+    metadata.labels.as_ref()?.get(HASH_LABEL)
+}
+
+/// The hashes of other revisions that pods use and that have the current template. Kubernetes adds such a revision
+/// when an upgrade changes the template's encoding, and keeps the pods of the earlier one.
+fn equivalent_hashes(
+    observed: &Observed,
+    revisions: &[Arc<ControllerRevision>],
+    current: &str,
+) -> Vec<String> {
+    let data = LazyCell::new(|| history::data_of(json::to_value(&observed.set.spec.template)));
+    let mut hashes = Vec::new();
+    for revision in revisions {
+        let hash = hash_of(revision);
+        let uses_it = |pod: &Arc<Pod>| hash_label(&pod.metadata) == Some(&hash);
+        if hash != current && observed.pods.iter().any(uses_it) && history::holds(revision, &data) {
+            hashes.push(hash);
+        }
+    }
+    hashes
+}
+
 fn clean_history(
     situation: &DaemonSetSync<'_>,
     revisions: &[Arc<ControllerRevision>],
 ) -> Vec<Step> {
     let limit = situation.spec.revision_history_limit.unwrap_or(10);
-    let hash_of = |metadata: &ObjectMeta| {
-        let labels = metadata.labels.as_ref();
-        labels.and_then(|labels| labels.get(HASH_LABEL)).cloned()
-    };
     let pods = situation.observed.pods.iter();
-    let running: HashSet<Option<String>> = pods.map(|pod| hash_of(&pod.metadata)).collect();
+    let running: HashSet<_> = pods.map(|pod| hash_label(&pod.metadata)).collect();
     let mut old = revisions.to_vec();
-    old.retain(|one| hash_of(&one.metadata).as_ref() != Some(&situation.hash));
+    old.retain(|one| hash_label(&one.metadata) != Some(&situation.hash));
     // Revisions that pods still use are retained, and count toward the limit.
     let surplus = old
         .len()
         .saturating_sub(usize::try_from(limit).unwrap_or(0));
     old.iter()
-        .filter(|one| !running.contains(&hash_of(&one.metadata)))
+        .filter(|one| !running.contains(&hash_label(&one.metadata)))
         .take(surplus)
         .map(|one| Action::delete(&**one).into())
         .collect()
@@ -278,6 +295,8 @@ pub(crate) struct DaemonSetSync<'a> {
     pub(crate) observed: &'a Observed,
     pub(crate) spec: &'a DaemonSetSpec,
     pub(crate) hash: String,
+    /// Other hashes that stand for the current template.
+    equivalent: Vec<String>,
     pub(crate) now: Timestamp,
     verdicts: HashMap<&'a str, NodeEligibility>,
     /// The set's pods by the node they are meant for.
@@ -291,6 +310,7 @@ impl<'a> DaemonSetSync<'a> {
         observed: &'a Observed,
         spec: &'a DaemonSetSpec,
         hash: String,
+        equivalent: Vec<String>,
         now: Timestamp,
         plan: &mut Plan,
     ) -> Self {
@@ -320,6 +340,7 @@ impl<'a> DaemonSetSync<'a> {
             observed,
             spec,
             hash,
+            equivalent,
             now,
             verdicts: observed.nodes.iter().map(judge).collect(),
             by_node,
@@ -334,8 +355,8 @@ impl<'a> DaemonSetSync<'a> {
     }
 
     pub(crate) fn is_updated(&self, pod: &Pod) -> bool {
-        let labels = pod.metadata.labels.as_ref();
-        labels.and_then(|labels| labels.get(HASH_LABEL)) == Some(&self.hash)
+        hash_label(&pod.metadata)
+            .is_some_and(|hash| *hash == self.hash || self.equivalent.contains(hash))
     }
 
     pub(crate) fn should_run(&self, node: &str) -> bool {

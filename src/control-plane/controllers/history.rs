@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::ControllerRevision;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
-use sampan_api::Selector;
+use sampan_api::{Selector, defaults, schema};
+use sampan_client::json::to_value;
 use sampan_client::runtime::{Action, Step, WriteMode};
 use sampan_client::{Lister, ObjectKey, Resource};
 use serde_json::{Value, json};
@@ -21,8 +23,35 @@ pub(crate) fn data_of(template: Value) -> Value {
     json!({"spec": {"template": template}})
 }
 
-fn holds(revision: &ControllerRevision, data: &Value) -> bool {
-    revision.data.0 == *data
+/// The template stored in a revision.
+pub(crate) fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
+    let mut template = revision.data.0["spec"]["template"].clone();
+    template.as_object_mut()?.remove("$patch");
+    // A template has the fields of a Pod, whose decoder is compiled already.
+    let pod = <Pod as Resource>::from_tree(&template).ok()?;
+    Some(PodTemplateSpec {
+        metadata: template["metadata"].is_object().then_some(pod.metadata),
+        spec: pod.spec,
+    })
+}
+
+/// A template as this release would store it.
+fn normalized(mut template: Value) -> Option<Value> {
+    let schema = schema::by_name("io.k8s.api.core.v1.PodTemplateSpec")?;
+    schema.decode(&mut template).ok()?;
+    defaults::apply(schema, &mut template);
+    schema.decode(&mut template).ok()?;
+    Some(template)
+}
+
+/// Whether a revision has the template in `data`. Revisions are immutable, so they keep the encoding and defaults of
+/// the release that wrote them: Kubernetes before 1.34, for example, added `creationTimestamp: null`.
+pub(crate) fn holds(revision: &ControllerRevision, data: &Value) -> bool {
+    if revision.data.0 == *data {
+        return true;
+    }
+    let stored = template_of(revision).and_then(|template| normalized(to_value(&template)));
+    stored.is_some() && stored == normalized(data["spec"]["template"].clone())
 }
 
 /// The revisions relevant to an owner.
@@ -135,9 +164,12 @@ impl<O: Resource> RevisionRequest<'_, O> {
         revisions: &[Arc<ControllerRevision>],
         candidates: &RevisionCandidates,
     ) -> CurrentRevision {
-        let others = revisions.iter().filter(|one| !holds(one, &self.data));
-        let next = others.filter_map(|other| other.revision).max().unwrap_or(0) + 1;
+        // Of several revisions with this template, the newest is the one that the pods were last updated to.
         let same = revisions.iter().rev().find(|one| holds(one, &self.data));
+        let others = revisions
+            .iter()
+            .filter(|other| same.is_none_or(|same| !Arc::ptr_eq(same, other)));
+        let next = others.filter_map(|other| other.revision).max().unwrap_or(0) + 1;
         if let Some(revision) = same {
             let renumber = (revision.revision < Some(next)).then(|| {
                 let key = ObjectKey::of(&revision.metadata);

@@ -262,3 +262,36 @@ fn on_delete_replaces_only_what_somebody_deletes() {
     let made = created(&next).remove(0).spec.unwrap();
     assert_eq!(made.containers[0].image.as_deref(), Some("b"));
 }
+
+#[test]
+fn pods_of_a_revision_in_an_older_encoding_stay() {
+    let revision = |hash: &str, number: i64, image: &str| -> ControllerRevision {
+        let mut data = history::data_of(json::to_value(&set(image).spec.template));
+        if hash == "old" {
+            data["spec"]["template"]["metadata"]["creationTimestamp"] = Value::Null;
+        }
+        object(json!({
+            "metadata": {"namespace": "ns", "name": format!("agent-{hash}"),
+                "labels": {"app": "agent", HASH_LABEL: hash},
+                "ownerReferences": [owner::controller_reference(&set(image))]},
+            "revision": number,
+            "data": data,
+        }))
+    };
+    let mut pods = created(&plan(&observed(set("a"), &["n1"], Vec::new())));
+    let labels = pods[0].metadata.labels.as_mut().unwrap();
+    labels.insert(HASH_LABEL.to_owned(), "old".to_owned());
+    let mut observed = observed(set("a"), &["n1"], pods);
+
+    let history = [revision("old", 1, "a"), revision("new", 2, "a")];
+    for revisions in [&history[..1], &history[..]] {
+        observed.revisions = history::RevisionCandidates::all(revisions);
+        let plan = plan(&observed);
+        assert!(plan.actions.is_empty(), "{plan}");
+        assert!(plan.to_string().contains("\"updatedNumberScheduled\":1"));
+    }
+
+    let history = [revision("old", 1, "b"), revision("new", 2, "a")];
+    observed.revisions = history::RevisionCandidates::all(&history);
+    assert_eq!(pod_lines(&plan(&observed)), ["delete pods ns/agent-n1"]);
+}

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{
-    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
+    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume,
 };
 
 use super::{REVISION_LABEL, StatefulSetSync, revision_of, steps};
-use crate::{owner, pods};
+use crate::{history, owner, pods};
 
 pub(super) const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
@@ -28,18 +28,6 @@ pub(super) fn pod_name(set: &StatefulSet, ordinal: i32) -> String {
 
 fn claim_name(template: &PersistentVolumeClaim, pod: &str) -> String {
     format!("{}-{pod}", owner::name(&template.metadata))
-}
-
-/// The template stored in a revision.
-fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut template = revision.data.0["spec"]["template"].clone();
-    template.as_object_mut()?.remove("$patch");
-    // A template has the fields of a Pod, whose decoder is compiled already.
-    let pod = <Pod as sampan_client::Resource>::from_tree(&template).ok()?;
-    Some(PodTemplateSpec {
-        metadata: template["metadata"].is_object().then_some(pod.metadata),
-        spec: pod.spec,
-    })
 }
 
 /// The revision that a pod made now belongs to: below the partition the current one.
@@ -66,7 +54,7 @@ fn revision_for<'a>(scene: &'a StatefulSetSync<'_>, ordinal: i32) -> &'a Control
 /// The pod of an ordinal.
 pub(super) fn pod_for(scene: &StatefulSetSync<'_>, ordinal: i32) -> Pod {
     let revision = revision_for(scene, ordinal);
-    let template = template_of(revision).unwrap_or_else(|| scene.spec.template.clone());
+    let template = history::template_of(revision).unwrap_or_else(|| scene.spec.template.clone());
     let mut pod = pods::from_template(&template, scene.set);
     let name = pod_name(scene.set, ordinal);
     pod.metadata.generate_name = None;

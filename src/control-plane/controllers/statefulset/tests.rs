@@ -410,3 +410,41 @@ fn on_delete_replaces_only_what_somebody_deletes() {
     let images: Vec<String> = world.pods.iter().filter_map(image).collect();
     assert_eq!(images, ["a", "b"]);
 }
+
+#[test]
+fn pods_of_a_revision_in_an_older_encoding_stay() {
+    let (mut world, mut set) = (World::default(), set(1, "a"));
+    // The revision predates a default that the set has since received.
+    set.spec.template.spec.as_mut().unwrap().dns_policy = Some("ClusterFirst".to_owned());
+    world.run(&mut set);
+    world.run(&mut set);
+    let native = world.revisions[0].clone();
+    let migrated = &mut world.revisions[0];
+    migrated.metadata.name = Some("web-k3s".to_owned());
+    migrated.data.0 = json!({"spec": {"template": {
+        "$patch": "replace",
+        "metadata": {"creationTimestamp": null, "labels": {"app": "web"}},
+        "spec": {"containers": [{"name": "c", "image": "a", "resources": {}}]},
+    }}});
+    let relabel = |pod: &mut Pod, revision: &str| {
+        change_one(
+            pod,
+            &json!({"metadata": {"labels": {REVISION_LABEL: revision}}}),
+        );
+    };
+    relabel(&mut world.pods[0], "web-k3s");
+    let plan = world.plan(&set);
+    assert!(plan.actions.is_empty(), "{plan}");
+
+    // Sampan 0.7.0 added a revision of its own after a migration, and replaced the pods.
+    relabel(&mut world.pods[0], owner::name(&native.metadata));
+    world.revisions.push(ControllerRevision {
+        revision: Some(2),
+        ..native
+    });
+    let plan = world.plan(&set);
+    assert!(plan.actions.is_empty(), "{plan}");
+
+    set.spec.template.spec.as_mut().unwrap().dns_policy = Some("Default".to_owned());
+    assert_eq!(world.run(&mut set), ["delete pods ns/web-0"]);
+}

@@ -85,7 +85,9 @@ impl Controller<Settings> for DaemonSetController {
     fn new(watches: &mut Watches<'_>, settings: &Settings) -> Self {
         let sets = watches.primary::<DaemonSet>();
         let known = sets.clone();
-        let pods = watches.mapped::<Pod>(move |change| keys_of_pod(change, &known));
+        let pods = watches.mapped::<Pod>(move |change| {
+            owner::claimants_of(change, &known, |set| selector_of(&set.spec.selector))
+        });
         let known = sets.clone();
         let nodes = watches.mapped::<Node>(move |change| keys_of_node(change, &known));
         Self {
@@ -163,25 +165,6 @@ impl Controller<Settings> for DaemonSetController {
 
 fn is_failed(pod: &Pod) -> bool {
     pods::phase(pod) == "Failed" && !owner::is_deleting(&pod.metadata)
-}
-
-/// The set that controls the pod, or for an orphan all sets that would adopt it.
-fn keys_of_pod(change: &Change<Pod>, sets: &Lister<DaemonSet>) -> Vec<ObjectKey> {
-    let keys = owner::controllers_of::<Pod, DaemonSet>(change);
-    let Change::Applied { new, .. } = change else {
-        return keys;
-    };
-    if !keys.is_empty() || owner::controller_of(&new.metadata).is_some() {
-        return keys;
-    }
-    let takes = |set: &&Arc<DaemonSet>| {
-        let spec = &set.spec;
-        let selector = selector_of(&spec.selector);
-        !selector.is_everything() && selector.matches(&new.metadata.labels)
-    };
-    let sets = sets.list(new.metadata.namespace.as_deref());
-    let keys = sets.iter().filter(takes);
-    keys.map(|set| ObjectKey::of(&set.metadata)).collect()
 }
 
 /// All sets, if the change can affect pod placement.

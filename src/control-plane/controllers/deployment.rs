@@ -55,7 +55,11 @@ impl Controller<Settings> for DeploymentController {
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
         let deployments = watches.primary::<Deployment>();
         let known = deployments.clone();
-        let sets = watches.mapped::<ReplicaSet>(move |change| keys_of_set(change, &known));
+        let sets = watches.mapped::<ReplicaSet>(move |change| {
+            owner::claimants_of(change, &known, |deployment| {
+                selector_of(&deployment.spec.selector)
+            })
+        });
         let (known, owners) = (deployments.clone(), sets.clone());
         let pods = watches.mapped::<Pod>(move |change| keys_of_pod(change, &known, &owners));
         Self {
@@ -150,27 +154,6 @@ fn replace_status(
 ) -> Option<Action> {
     let key = ObjectKey::of(&deployment.metadata);
     Action::replace_status::<Deployment, _>(&key, &deployment.status, new)
-}
-
-/// The Deployment that controls the set, or for an orphan all that would adopt it.
-fn keys_of_set(change: &Change<ReplicaSet>, deployments: &Lister<Deployment>) -> Vec<ObjectKey> {
-    let keys = owner::controllers_of::<ReplicaSet, Deployment>(change);
-    let Change::Applied { new, .. } = change else {
-        return keys;
-    };
-    if !keys.is_empty() || owner::controller_of(&new.metadata).is_some() {
-        return keys;
-    }
-    let takes = |deployment: &&Arc<Deployment>| {
-        let selector = selector_of(&deployment.spec.selector);
-        !selector.is_everything() && selector.matches(&new.metadata.labels)
-    };
-    let candidates = deployments.list(new.metadata.namespace.as_deref());
-    candidates
-        .iter()
-        .filter(takes)
-        .map(|deployment| ObjectKey::of(&deployment.metadata))
-        .collect()
 }
 
 /// A pod that terminates may unblock a Recreate rollout.

@@ -25,7 +25,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use sampan_api::Selector;
 use sampan_client::runtime::{Action, Controller, Plan, Step, Watches, WriteMode};
-use sampan_client::{Change, Lister, ObjectKey};
+use sampan_client::{Lister, ObjectKey};
 use serde_json::json;
 
 use crate::labels::selector_of;
@@ -58,7 +58,8 @@ impl Controller<Settings> for JobController {
         let jobs = watches.primary::<Job>();
         let known = jobs.clone();
         Self {
-            pods: watches.mapped::<Pod>(move |change| keys_of_pod(change, &known)),
+            pods: watches
+                .mapped::<Pod>(move |change| owner::claimants_of(change, &known, pod_selector)),
             jobs,
             losses: Mutex::default(),
         }
@@ -68,8 +69,7 @@ impl Controller<Settings> for JobController {
         let all_losses = || self.losses.lock();
         let before = all_losses().remove(key);
         let job = self.jobs.get_key(key)?;
-        let selector = job.spec.as_ref()?.selector.as_ref();
-        let selector = selector.map_or_else(Selector::nothing, selector_of);
+        let selector = pod_selector(&job);
         let uid = owner::uid(&job.metadata);
         let mine = |labels: &_| selector.matches(labels);
         let pods = self.pods.claimable(uid, key.namespace(), mine);
@@ -184,25 +184,9 @@ fn is_managed_elsewhere(job: &Job) -> bool {
     manager.is_some_and(|name| name != MANAGER)
 }
 
-/// The Job that controls the pod, or for an orphan all Jobs that would adopt it.
-fn keys_of_pod(change: &Change<Pod>, jobs: &Lister<Job>) -> Vec<ObjectKey> {
-    let keys = owner::controllers_of::<Pod, Job>(change);
-    let Change::Applied { new, .. } = change else {
-        return keys;
-    };
-    if !keys.is_empty() || owner::controller_of(&new.metadata).is_some() {
-        return keys;
-    }
-    let takes = |job: &&Arc<Job>| {
-        let spec = job.spec.as_ref();
-        let selector = spec.and_then(|spec| spec.selector.as_ref());
-        selector.is_some_and(|selector| selector_of(selector).matches(&new.metadata.labels))
-    };
-    let jobs = jobs.list(new.metadata.namespace.as_deref());
-    jobs.iter()
-        .filter(takes)
-        .map(|job| ObjectKey::of(&job.metadata))
-        .collect()
+fn pod_selector(job: &Job) -> Selector {
+    let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    selector.map_or_else(Selector::nothing, selector_of)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use sampan_api::Selector;
 pub use sampan_client::objects::{controller_of, refers_to};
 pub use sampan_client::runtime::watches::controllers_of;
 use sampan_client::runtime::{Action, Step, WriteMode};
-use sampan_client::{ObjectKey, Resource};
+use sampan_client::{Change, Lister, ObjectKey, Resource};
 use serde_json::json;
 
 /// The reference that an object controlled by `owner` carries.
@@ -35,6 +35,27 @@ pub fn name(metadata: &ObjectMeta) -> &str {
 
 pub fn is_deleting(metadata: &ObjectMeta) -> bool {
     metadata.deletion_timestamp.is_some()
+}
+
+/// The owners that control or controlled the object and, if it is an orphan now, all that would adopt it.
+pub(crate) fn claimants_of<K: Resource, O: Resource>(
+    change: &Change<K>,
+    owners: &Lister<O>,
+    selector: impl Fn(&O) -> Selector,
+) -> Vec<ObjectKey> {
+    let mut keys = controllers_of::<K, O>(change);
+    let metadata = change.object().metadata();
+    let is_orphan = matches!(change, Change::Applied { .. })
+        && controller_of(metadata).is_none()
+        && !is_deleting(metadata);
+    if is_orphan {
+        for owner in owners.list(metadata.namespace.as_deref()) {
+            if selector(&owner).matches(&metadata.labels) {
+                keys.push(ObjectKey::of(owner.metadata()));
+            }
+        }
+    }
+    keys
 }
 
 /// The result of claiming: the owned objects, and the ownership changes to write.
@@ -116,4 +137,45 @@ fn release<K: Resource>(metadata: &ObjectMeta, owner_uid: &str, finalizer: Optio
         change["metadata"]["$deleteFromPrimitiveList/finalizers"] = json!([finalizer]);
     }
     Action::write::<K>(&ObjectKey::of(metadata), WriteMode::Strategic, change)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::Arc;
+
+    use k8s_openapi::api::apps::v1::ReplicaSet;
+    use sampan_client::testing::FakeServer;
+
+    use super::*;
+    use crate::fixtures::{context, object, pod};
+    use crate::labels::selector_of;
+
+    #[tokio::test]
+    async fn a_released_pod_is_offered_to_the_sets_that_select_it() {
+        let server = FakeServer::new();
+        let mut sets = Vec::new();
+        for name in ["former", "next", "unrelated"] {
+            let set: ReplicaSet = object(json!({
+                "metadata": {"namespace": "ns", "name": name},
+                "spec": {"selector": {"matchLabels": {"app": name}}},
+            }));
+            sets.push(server.client().create(&set).await.unwrap());
+        }
+        let context = context(&server);
+        let lister = context.informers.lister::<ReplicaSet>();
+        lister.synced().await;
+
+        let mut released = pod("ns", "web");
+        released.metadata.labels = object(json!({"app": "next"}));
+        let mut owned = released.clone();
+        owned.metadata.owner_references = Some(vec![controller_reference(&sets[0])]);
+        let change = Change::Applied {
+            old: Some(Arc::new(owned)),
+            new: Arc::new(released),
+        };
+        let keys = claimants_of(&change, &lister, |set| selector_of(&set.spec.selector));
+        let names: Vec<String> = keys.into_iter().map(|key| key.name).collect();
+        assert_eq!(names, ["former", "next"]);
+    }
 }

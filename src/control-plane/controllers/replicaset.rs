@@ -19,7 +19,7 @@ use sampan_client::json::nonzero;
 use sampan_client::runtime::{
     Action, Controller, EventNote, Failure, Outcome, Plan, Step, Watches,
 };
-use sampan_client::{Change, Lister, ObjectKey, Resource};
+use sampan_client::{Lister, ObjectKey, Resource};
 use sampan_util::Backoff;
 
 use crate::{Settings, owner, pods};
@@ -63,7 +63,8 @@ impl<S: PodSet> Controller<Settings> for PodSetController<S> {
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
         let sets = watches.primary::<S>();
         let known = sets.clone();
-        let pods = watches.mapped::<Pod>(move |change| keys_of_pod(change, &known));
+        let pods =
+            watches.mapped::<Pod>(move |change| owner::claimants_of(change, &known, S::selector));
         Self { sets, pods }
     }
 
@@ -141,23 +142,6 @@ impl<S: PodSet> PodSetController<S> {
         let pods: Vec<Arc<Pod>> = related.iter().flat_map(owned).collect();
         pods::active_by_node(&pods)
     }
-}
-
-/// The set that controls the pod, or for an orphan all sets that would adopt it.
-fn keys_of_pod<S: PodSet>(change: &Change<Pod>, sets: &Lister<S>) -> Vec<ObjectKey> {
-    let keys = owner::controllers_of::<Pod, S>(change);
-    let Change::Applied { new, .. } = change else {
-        return keys;
-    };
-    if !keys.is_empty() || owner::controller_of(&new.metadata).is_some() || !pods::is_active(new) {
-        return keys;
-    }
-    let candidates = sets.list(new.metadata.namespace.as_deref());
-    candidates
-        .iter()
-        .filter(|set| set.selector().matches(&new.metadata.labels))
-        .map(|set| ObjectKey::of(set.metadata()))
-        .collect()
 }
 
 impl<S: PodSet> Observed<S> {

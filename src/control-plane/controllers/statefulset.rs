@@ -126,13 +126,12 @@ impl Controller<Settings> for StatefulSetController {
     }
 }
 
-/// The set that controls the pod, or for an orphan the set that its name belongs to.
+/// The set that controls or controlled the pod, and for an orphan the set that its name belongs to: that set may adopt
+/// it, or be waiting for the name.
 fn keys_of_pod(change: &Change<Pod>, sets: &Lister<StatefulSet>) -> Vec<ObjectKey> {
-    let keys = owner::controllers_of::<Pod, StatefulSet>(change);
-    let Change::Applied { new, .. } = change else {
-        return keys;
-    };
-    if !keys.is_empty() || owner::controller_of(&new.metadata).is_some() {
+    let mut keys = owner::controllers_of::<Pod, StatefulSet>(change);
+    let new = change.object();
+    if owner::controller_of(&new.metadata).is_some() {
         return keys;
     }
     let parent = owner::name(&new.metadata)
@@ -140,9 +139,8 @@ fn keys_of_pod(change: &Change<Pod>, sets: &Lister<StatefulSet>) -> Vec<ObjectKe
         .map(|(parent, _)| parent);
     let namespace = new.metadata.namespace.as_deref();
     let set = parent.and_then(|parent| sets.get(namespace, parent));
-    set.map(|set| ObjectKey::of(&set.metadata))
-        .into_iter()
-        .collect()
+    keys.extend(set.map(|set| ObjectKey::of(&set.metadata)));
+    keys
 }
 
 /// The set that a deleted claim belongs to by name: a pod may be waiting for the deletion, or need a new claim.

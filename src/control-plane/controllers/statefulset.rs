@@ -66,11 +66,7 @@ impl Controller<Settings> for StatefulSetController {
         let uid = owner::uid(&set.metadata);
         let selector = selector_of(&spec.selector);
         let mine = |labels: &_| selector.matches(labels);
-        let mut pods = self.pods.claimable(uid, key.namespace(), mine);
-        pods.retain(|pod| {
-            owner::controller_of(&pod.metadata).is_some()
-                || identity::ordinal_of(&set, pod).is_some()
-        });
+        let pods = self.pods.claimable(uid, key.namespace(), mine);
         let mut claims = HashMap::new();
         for template in spec.volume_claim_templates.iter().flatten() {
             let prefix = format!("{}-{}-", owner::name(&template.metadata), key.name);
@@ -91,8 +87,12 @@ impl Controller<Settings> for StatefulSetController {
         let set = &*observed.set;
         let mut plan = Plan::default();
         let spec = &set.spec;
-        let claims =
-            owner::claim::<StatefulSet, Pod, _>(set, &observed.selector, observed.pods.clone());
+        // A pod under another name, such as a copy for debugging, is released and keeps running.
+        let is_member = |pod: &Arc<Pod>| identity::ordinal_of(set, pod).is_some();
+        let (members, others) = observed.pods.iter().cloned().partition(is_member);
+        let releases = owner::claim::<StatefulSet, Pod, _>(set, &Selector::nothing(), others);
+        let claims = owner::claim::<StatefulSet, Pod, _>(set, &observed.selector, members);
+        plan.actions.extend(releases.steps);
         plan.actions.extend(claims.steps);
         let (past, adoptions) = observed.revisions.claim(set, &observed.selector);
         plan.actions.extend(adoptions);

@@ -448,3 +448,19 @@ fn pods_of_a_revision_in_an_older_encoding_stay() {
     set.spec.template.spec.as_mut().unwrap().dns_policy = Some("Default".to_owned());
     assert_eq!(world.run(&mut set), ["delete pods ns/web-0"]);
 }
+
+#[test]
+fn a_copy_of_a_pod_is_released_and_not_deleted() {
+    let (mut world, mut set) = (World::default(), set(1, "a"));
+    world.run(&mut set);
+    let mut copy = world.pods[0].clone();
+    copy.metadata.name = Some("web-debug".to_owned());
+    world.pods.push(copy);
+    let lines = world.run(&mut set);
+    assert_eq!(lines.len(), 1, "{lines:?}");
+    assert!(lines[0].starts_with("write pods ns/web-debug"), "{lines:?}");
+    assert_eq!(set.status.as_ref().unwrap().replicas, 1);
+
+    world.pods[1].metadata.owner_references = None;
+    assert!(world.run(&mut set).is_empty());
+}

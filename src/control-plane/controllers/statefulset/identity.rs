@@ -11,7 +11,7 @@ use super::{REVISION_LABEL, StatefulSetSync, revision_of, steps};
 use crate::{history, owner, pods};
 
 pub(super) const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
-const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
+pub(super) const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 
 /// The ordinal of a pod that bears the set's name.
 pub(super) fn ordinal_of(set: &StatefulSet, pod: &Pod) -> Option<i32> {
@@ -57,7 +57,6 @@ pub(super) fn pod_for(scene: &StatefulSetSync<'_>, ordinal: i32) -> Pod {
     let template = history::template_of(revision).unwrap_or_else(|| scene.spec.template.clone());
     let mut pod = pods::from_template(&template, scene.set);
     let name = pod_name(scene.set, ordinal);
-    pod.metadata.generate_name = None;
     pod.metadata.name = Some(name.clone());
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(POD_NAME_LABEL.to_owned(), name.clone());

@@ -12,7 +12,7 @@ use sampan_client::ObjectKey;
 use sampan_client::runtime::{Action, EventNote, Plan, Step, WriteMode};
 use serde_json::json;
 
-use super::identity::{self, POD_NAME_LABEL};
+use super::identity::{self, INDEX_LABEL, POD_NAME_LABEL};
 use super::{StatefulSetSync, claims, revision_of};
 use crate::deployment::scaled;
 use crate::{owner, pods};
@@ -86,7 +86,7 @@ fn replica(scene: &StatefulSetSync<'_>, ordinal: i32, in_order: bool, plan: &mut
         claims::create_missing(scene, ordinal, plan);
     }
     claims::settle(scene, ordinal, Some(&**pod), plan);
-    plan.actions.extend(repair(pod).map(Step::from));
+    plan.actions.extend(repair(pod, ordinal).map(Step::from));
     if owner::is_deleting(&pod.metadata) || !scene.is_available(pod) {
         return wait(in_order);
     }
@@ -121,15 +121,16 @@ fn delete(scene: &StatefulSetSync<'_>, pod: &Pod) -> Step {
         .on_failure(EventNote::warning(set, "FailedDelete", failed))
 }
 
-/// A pod that was adopted may lack the label that names it.
-fn repair(pod: &Pod) -> Option<Action> {
+/// A pod that was adopted may lack the labels with its name and ordinal.
+fn repair(pod: &Pod, ordinal: i32) -> Option<Action> {
     let name = owner::name(&pod.metadata);
     let labels = pod.metadata.labels.as_ref();
     let label = labels.and_then(|labels| labels.get(POD_NAME_LABEL));
     if label.is_some_and(|label| label == name) {
         return None;
     }
-    let change = json!({"metadata": {"uid": pod.metadata.uid, "labels": {POD_NAME_LABEL: name}}});
+    let labels = json!({POD_NAME_LABEL: name, INDEX_LABEL: ordinal.to_string()});
+    let change = json!({"metadata": {"uid": pod.metadata.uid, "labels": labels}});
     Some(Action::write::<Pod>(
         &ObjectKey::of(&pod.metadata),
         WriteMode::Merge,

@@ -464,3 +464,18 @@ fn a_copy_of_a_pod_is_released_and_not_deleted() {
     world.pods[1].metadata.owner_references = None;
     assert!(world.run(&mut set).is_empty());
 }
+
+#[test]
+fn pods_have_the_metadata_that_names_their_set_and_ordinal() {
+    let (mut world, mut set) = (World::default(), set(1, "a"));
+    world.run(&mut set);
+    let metadata = &mut world.pods[0].metadata;
+    assert_eq!(metadata.generate_name.as_deref(), Some("web-"));
+
+    let labels = metadata.labels.as_mut().unwrap();
+    labels.remove(identity::POD_NAME_LABEL);
+    labels.remove(identity::INDEX_LABEL);
+    let lines = world.run(&mut set);
+    assert!(lines[0].contains("pod-name\":\"web-0\""), "{lines:?}");
+    assert!(lines[0].contains("pod-index\":\"0\""), "{lines:?}");
+}

@@ -214,14 +214,14 @@ impl<O: Resource> RevisionRequest<'_, O> {
     }
 }
 
-/// Deletes the unused revisions beyond the history limit.
+/// Deletes the unused revisions beyond the history limit. A negative limit retains all.
 pub(crate) fn truncate(
     revisions: &[Arc<ControllerRevision>],
     limit: i32,
     is_live: impl Fn(&ControllerRevision) -> bool,
 ) -> Vec<Action> {
     let idle: Vec<_> = revisions.iter().filter(|one| !is_live(one)).collect();
-    let limit = usize::try_from(limit).unwrap_or(0);
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let surplus = idle.len().saturating_sub(limit);
     idle.into_iter()
         .take(surplus)
@@ -281,6 +281,7 @@ mod tests {
             panic!("it is known");
         };
         assert!(renumber.unwrap().to_string().contains("{\"revision\":3}"));
+        assert!(truncate(std::slice::from_ref(&first), -1, |_| false).is_empty());
         let gone = truncate(&[first, second], 0, |one| one.revision == Some(2));
         assert_eq!(gone.len(), 1);
     }

@@ -24,8 +24,8 @@ pub(super) fn advance(case: &JobSync<'_>, plan: &mut Plan) {
     let tally = Tally::of(case);
     let before = plan.actions.len();
     let mut verdict = verdict::decide(case, &tally);
-    if verdict.is_some() {
-        workers::remove_all(case, &tally, plan);
+    if let Some(verdict) = &verdict {
+        workers::remove_all(case, &tally, verdict.success, plan);
     } else {
         if !case.is_deleting() {
             workers::manage(case, &tally, plan);

@@ -393,3 +393,21 @@ fn a_pod_that_is_ending_is_replaced_as_the_policy_says() {
         assert_eq!(status(&job, &plan)["terminating"], 1);
     }
 }
+
+#[test]
+fn pods_that_a_success_policy_stops_do_not_count_as_failed() {
+    let job = job(
+        json!({"completions": 2, "parallelism": 2, "completionMode": "Indexed",
+        "successPolicy": {"rules": [{"succeededIndexes": "0"}]}}),
+    );
+    let leader = indexed(worker(&job, "leader", "Succeeded"), 0);
+    let follower = indexed(worker(&job, "follower", "Running"), 1);
+    let plan = plan(&job, vec![leader, follower]);
+    let lines = pod_lines(&plan);
+    let [_, release, delete] = &lines[..] else {
+        panic!("{plan}");
+    };
+    assert!(release.starts_with("write pods ns/follower") && release.contains(FINALIZER));
+    assert_eq!(delete, "delete pods ns/follower");
+    assert!(status(&job, &plan)["uncountedTerminatedPods"]["failed"].is_null());
+}

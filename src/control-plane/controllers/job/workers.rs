@@ -58,9 +58,14 @@ pub(crate) fn manage(case: &JobSync<'_>, tally: &Tally, plan: &mut Plan) {
     }
 }
 
-/// Deletes all active pods of a finished Job. They are counted once their deletion is observed.
-pub(crate) fn remove_all(case: &JobSync<'_>, tally: &Tally, plan: &mut Plan) {
-    remove(case, &tally.active, plan);
+/// Deletes all active pods of a finished Job. Those of a failed Job are counted once their deletion is observed; those
+/// of a successful one were no longer needed.
+pub(crate) fn remove_all(case: &JobSync<'_>, tally: &Tally, has_succeeded: bool, plan: &mut Plan) {
+    if has_succeeded {
+        dismiss(case, &tally.active, plan);
+    } else {
+        remove(case, &tally.active, plan);
+    }
 }
 
 /// Deletes surplus pods. They have not failed, so their finalizer is removed first and they are not counted.

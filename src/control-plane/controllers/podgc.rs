@@ -95,7 +95,9 @@ impl Controller<Settings> for PodGarbageCollector {
                 plan.push(removal(pod));
             }
             Observed::Stranded(pod, since) => {
-                let waited = pods::until(*since, now);
+                // A new pod waits in full, or a set that is pinned to a missing node would replace pods without pause.
+                let age = pods::age(pod, now).unwrap_or(QUARANTINE);
+                let waited = pods::until(*since, now).min(age);
                 if waited < QUARANTINE {
                     plan.requeue_within(QUARANTINE - waited);
                 } else {
@@ -200,6 +202,17 @@ mod tests {
         let late = PodGarbageCollector::reconcile(&stranded, at(140));
         assert!(late.lines()[0].contains("\"phase\":\"Failed\""));
         assert_eq!(late.lines()[1], "delete pods ns/web");
+    }
+
+    #[test]
+    fn a_new_pod_on_a_node_that_is_long_gone_waits_too() {
+        let mut new = pod("ns", "web");
+        new.metadata.creation_timestamp = Some(Time(at(1000)));
+        let stranded = Observed::Stranded(Arc::new(new), at(100));
+        let early = PodGarbageCollector::reconcile(&stranded, at(1001));
+        assert!(early.is_nothing());
+        assert_eq!(early.requeue_after, Some(Duration::from_secs(39)));
+        assert!(!PodGarbageCollector::reconcile(&stranded, at(1040)).is_nothing());
     }
 
     #[test]

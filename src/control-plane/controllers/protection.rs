@@ -1,7 +1,7 @@
 //! Storage protection: removes the finalizer of a deleted storage object once it is no longer in use.
 //!
 //! Claims wait for the pods that mount them, volumes for the claim they are bound to, and VolumeAttributesClasses for
-//! the claims and volumes that name them. Admission adds the finalizers.
+//! the claims and volumes that name them. Admission adds the finalizers, and these controllers restore them.
 
 use std::sync::Arc;
 
@@ -15,22 +15,31 @@ use serde_json::json;
 
 use crate::{Settings, owner, pods};
 
-/// Removes the finalizer if the object is being deleted and is unused according to both the cache and the API server.
-fn release<K: Resource>(object: &K, finalizer: &str, used: bool, users: &[ObjectQuery]) -> Plan {
+/// Restores the finalizer if an update has dropped it, as `kubectl replace` does. Removes it if the object is being
+/// deleted and is unused according to both the cache and the API server.
+fn protect<K: Resource>(object: &K, finalizer: &str, used: bool, users: &[ObjectQuery]) -> Plan {
     let mut plan = Plan::default();
     let metadata = object.metadata();
-    let held = metadata.finalizers.as_deref().unwrap_or_default();
-    if used || !owner::is_deleting(metadata) || !held.iter().any(|one| one == finalizer) {
+    let mut finalizers = metadata.finalizers.clone().unwrap_or_default();
+    let is_protected = finalizers.iter().any(|name| name == finalizer);
+    let is_deleting = owner::is_deleting(metadata);
+    if !is_protected && !is_deleting {
+        finalizers.push(finalizer.to_owned());
+    } else if is_protected && is_deleting && !used {
+        finalizers.retain(|name| name != finalizer);
+    } else {
         return plan;
     }
-    let rest: Vec<&String> = held.iter().filter(|one| *one != finalizer).collect();
-    let change = json!({"metadata": {"finalizers": rest}});
+
+    let change = json!({"metadata": {"finalizers": finalizers}});
     let mut step = Step::from(Action::write::<K>(
         &ObjectKey::of(metadata),
         WriteMode::Put,
         change,
     ));
-    step.only_without = users.to_vec();
+    if is_deleting {
+        step.only_without = users.to_vec();
+    }
     plan.push(step);
     plan
 }
@@ -108,7 +117,7 @@ impl Controller<Settings> for ClaimProtection {
         let users = ObjectQuery::new(namespace.as_deref(), None, move |pod: &Pod| {
             uses(pod, &claim)
         });
-        release(
+        protect(
             &*observed.object,
             "kubernetes.io/pvc-protection",
             observed.used,
@@ -145,7 +154,7 @@ impl Controller<Settings> for VolumeProtection {
     }
 
     fn reconcile(observed: &Self::Observed, _: Timestamp) -> Plan {
-        release(
+        protect(
             &*observed.object,
             "kubernetes.io/pv-protection",
             observed.used,
@@ -222,7 +231,7 @@ impl Controller<Settings> for ClassProtection {
                 class_of_volume(volume).as_ref() == Some(&class)
             }),
         ];
-        release(
+        protect(
             &*observed.object,
             "kubernetes.io/vac-protection",
             observed.used,
@@ -280,5 +289,21 @@ mod tests {
             json!({"deletionTimestamp": "1970-01-01T00:00:00Z", "deletionGracePeriodSeconds": 0});
         let held = pod("n", held);
         assert!(!uses(&held, &claim("p-b", "u")) && uses(&held, &claim("c", "")));
+    }
+
+    #[test]
+    fn a_finalizer_that_an_update_dropped_is_restored() {
+        let plan = |metadata: serde_json::Value| {
+            let object = Arc::new(object(json!({"metadata": metadata})));
+            ClaimProtection::reconcile(&Protected { object, used: true }, at(0))
+        };
+        let restored = plan(json!({"name": "c", "finalizers": ["x/y"]}));
+        assert!(restored.lines()[0].contains(r#"["x/y","kubernetes.io/pvc-protection"]"#));
+        assert!(
+            restored.actions[0].only_without.is_empty(),
+            "also while it is in use"
+        );
+        let deleted = json!({"name": "c", "deletionTimestamp": "1970-01-01T00:00:00Z"});
+        assert!(plan(deleted).is_nothing());
     }
 }

@@ -132,11 +132,16 @@ impl Controller<Settings> for ClaimBinder {
             Vec::from_iter((!has(&claim.metadata, BIND_COMPLETED)).then(unbound))
         });
         let for_classes = waiting.clone();
+        // A lost claim waits for the volume that it names, which may come back without a `claimRef`.
+        let by_volume = Index::new(watches.reads::<PersistentVolumeClaim>(), |claim| {
+            Vec::from_iter(volume_of(claim).map(ObjectKey::cluster))
+        });
         Self {
             claims: watches.primary(),
             volumes: watches.mapped::<PersistentVolume>(move |change| {
                 let references = change.states().filter_map(|volume| claim_of(volume));
                 let mut keys: Vec<ObjectKey> = references.map(key_of).collect();
+                keys.extend(by_volume.keys(&[ObjectKey::of(&change.object().metadata)]));
                 if claim_of(change.object()).is_none() {
                     keys.extend(waiting.keys(&[unbound()]));
                 }

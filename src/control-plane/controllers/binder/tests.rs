@@ -225,3 +225,32 @@ fn a_late_claim_names_the_pods_that_it_waits_for() {
     assert_eq!(message(&["a"]), "waiting for pod a to be scheduled");
     assert_eq!(message(&["a", "b"]), "waiting for pods a,b to be scheduled");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_claim_is_bound_again_when_its_volume_comes_back() {
+    let server = sampan_client::testing::FakeServer::new();
+    let client = server.client();
+    let context = crate::fixtures::context(&server);
+    tokio::spawn((crate::context::entry::<ClaimBinder>().run)(Arc::clone(
+        &context,
+    )));
+    // The clock is paused, so a sleep ends only once the controller is idle.
+    let settled_phase = async || {
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        phase_of(&server.all::<PersistentVolumeClaim>()[0]).map(str::to_owned)
+    };
+
+    let restored = claim(json!({
+        "metadata": {"resourceVersion": null, "annotations": {BIND_COMPLETED: "yes"}},
+        "spec": {"volumeName": "v"},
+    }));
+    client.create(&restored).await.unwrap();
+    assert_eq!(settled_phase().await.as_deref(), Some("Lost"));
+
+    client
+        .create(&*volume("v", "4Gi", json!({})))
+        .await
+        .unwrap();
+    assert_eq!(settled_phase().await.as_deref(), Some("Bound"));
+    context.shutdown.trigger();
+}

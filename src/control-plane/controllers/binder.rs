@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::nodes::annotation;
 use sampan_client::runtime::{
     Action, Controller, EventNote, ObjectQuery, Plan, Watches, WriteMode,
 };
@@ -37,6 +38,7 @@ const PROVISIONER: [&str; 2] = [
 /// Set by the scheduler: the first consumer runs there.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+const BETA_DEFAULT_CLASS: &str = "storageclass.beta.kubernetes.io/is-default-class";
 /// Prefix of the in-tree provisioners, none of which exists any more.
 const IN_TREE: &str = "kubernetes.io/";
 /// Both controllers use the identity and permissions of upstream's single controller.
@@ -323,10 +325,8 @@ fn request_provisioning(claim: &PersistentVolumeClaim, name: &str, plan: &mut Pl
 /// The newest of the classes that are marked as default.
 fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
     let marked = classes.iter().filter(|class| {
-        let annotations = class.metadata.annotations.as_ref();
-        annotations
-            .and_then(|all| all.get(DEFAULT_CLASS))
-            .is_some_and(|value| value == "true")
+        let is_set = |key| annotation(&class.metadata, key) == Some("true");
+        is_set(DEFAULT_CLASS) || is_set(BETA_DEFAULT_CLASS)
     });
     let newest = marked.max_by_key(|class| {
         let made = class.metadata.creation_timestamp.as_ref().map(|at| at.0);

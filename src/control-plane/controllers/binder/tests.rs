@@ -254,3 +254,12 @@ async fn a_lost_claim_is_bound_again_when_its_volume_comes_back() {
     assert_eq!(settled_phase().await.as_deref(), Some("Bound"));
     context.shutdown.trigger();
 }
+
+#[test]
+fn the_beta_annotation_marks_a_default_class_too() {
+    let marked = json!({"metadata": {"annotations": {BETA_DEFAULT_CLASS: "true"}}});
+    assert_eq!(
+        default_class(&[class("nfs", "x.test/y", marked)]),
+        Some("nfs")
+    );
+}

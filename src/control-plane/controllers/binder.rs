@@ -411,11 +411,17 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume, plan: &mut Pla
             json!({"metadata": {"annotations": marks}, "spec": {"volumeName": volume_key.name}}),
         ));
     }
+
+    let spec = volume.spec.as_ref();
+    let modes = spec.and_then(|spec| spec.access_modes.as_ref());
+    let shown_modes = claim
+        .status
+        .as_ref()
+        .and_then(|status| status.access_modes.as_ref());
     if phase_of(claim) != Some("Bound") {
-        let spec = volume.spec.as_ref();
         let mut status = json!({"status": {
             "phase": "Bound",
-            "accessModes": spec.and_then(|spec| spec.access_modes.clone()),
+            "accessModes": modes,
             "capacity": spec.and_then(|spec| spec.capacity.clone())}});
         // From here on, the component that modifies the volume maintains this field.
         if let Some(class) = spec.and_then(|spec| spec.volume_attributes_class_name.as_ref()) {
@@ -425,6 +431,12 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume, plan: &mut Pla
             &claim_key,
             WriteMode::Put,
             status,
+        ));
+    } else if shown_modes != modes {
+        plan.push(Action::write_status::<PersistentVolumeClaim>(
+            &claim_key,
+            WriteMode::Put,
+            json!({"status": {"accessModes": modes}}),
         ));
     }
 }

@@ -173,8 +173,24 @@ fn a_bound_claim_that_lost_its_volume_says_so_once() {
     lost["status"]["phase"] = json!("Lost");
     assert_eq!(decide(claim(lost), vec![], vec![]), (vec![], vec![]));
     let own = json!({"spec": {"claimRef": {"namespace": "ns", "name": "c", "uid": "u1"}}, "status": {"phase": "Bound"}});
-    let all_is_well = decide(claim(bound), vec![volume("v", "4Gi", own)], vec![]);
+    let mut bound = bound;
+    bound["status"]["accessModes"] = json!(["ReadWriteOnce", "ReadOnlyMany"]);
+    let all_is_well = decide(
+        claim(bound.clone()),
+        vec![volume("v", "4Gi", own.clone())],
+        vec![],
+    );
     assert_eq!(all_is_well, (vec![], vec![]));
+
+    let mut edited = own;
+    edited["spec"]["accessModes"] = json!(["ReadWriteMany"]);
+    let (lines, _) = decide(claim(bound), vec![volume("v", "4Gi", edited)], vec![]);
+    assert_eq!(
+        lines,
+        [
+            r#"write persistentvolumeclaims/status ns/c {"status":{"accessModes":["ReadWriteMany"]}}"#
+        ]
+    );
 }
 
 #[test]

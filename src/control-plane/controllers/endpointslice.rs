@@ -16,7 +16,7 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::runtime::{Action, Controller, EventNote, Plan, Watches, WriteMode};
-use sampan_client::{Change, Lister, ObjectKey, json, nodes};
+use sampan_client::{Change, Lister, ObjectKey, json};
 use sampan_types::keys;
 use serde_json::{Value, json};
 
@@ -193,7 +193,10 @@ fn plan_family(observed: &Observed, family: Family, plan: &mut Plan) {
     let cut_off = BTreeSet::from_iter(cut_off.map(|pod| owner::uid(&pod.metadata)));
     for slice in packed.kept {
         let listed = cut_off_list(&slice.content, &cut_off);
-        let write = update(&slice, &labels, listed.as_deref());
+        let mut annotations = slice.slice.metadata.annotations.clone().unwrap_or_default();
+        annotations.remove(keys::CUT_OFF_PODS);
+        annotations.extend(listed.map(|uids| (keys::CUT_OFF_PODS.to_owned(), uids)));
+        let write = update(&slice, &labels, &annotations);
         plan.actions.extend(write.map(Into::into));
     }
     if !owner::is_deleting(&service.metadata) {
@@ -391,7 +394,7 @@ fn new_slice(
 pub(crate) fn update(
     slice: &packing::RetainedSlice,
     labels: &BTreeMap<String, String>,
-    cut_off: Option<&str>,
+    annotations: &BTreeMap<String, String>,
 ) -> Option<Action> {
     let old = &slice.slice;
     let mut change = json!({});
@@ -403,8 +406,9 @@ pub(crate) fn update(
     if let Some(difference) = json::difference(&old_labels, &json::to_value(labels)) {
         change["metadata"] = json!({"labels": difference});
     }
-    if nodes::annotation(&old.metadata, keys::CUT_OFF_PODS) != cut_off {
-        change["metadata"]["annotations"] = json!({keys::CUT_OFF_PODS: cut_off});
+    let old_annotations = json::to_value(&old.metadata.annotations.clone().unwrap_or_default());
+    if let Some(difference) = json::difference(&old_annotations, &json::to_value(annotations)) {
+        change["metadata"]["annotations"] = difference;
     }
     let key = ObjectKey::of(&old.metadata);
     (change != Value::Object(serde_json::Map::new()))

@@ -130,7 +130,7 @@ fn plan_family(
     let labels = labels_of(endpoints);
     for slice in packed.kept {
         plan.actions
-            .extend(update(&slice, &labels, None).map(Into::into));
+            .extend(update(&slice, &labels, &annotations_of(endpoints)).map(Into::into));
     }
     for content in packed.created {
         plan.push(Action::create(&new_slice(
@@ -197,15 +197,20 @@ fn labels_of(endpoints: &Endpoints) -> BTreeMap<String, String> {
     labels
 }
 
+fn annotations_of(endpoints: &Endpoints) -> BTreeMap<String, String> {
+    let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
+    annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
+    annotations.remove("endpoints.kubernetes.io/last-change-trigger-time");
+    annotations
+}
+
 fn new_slice(
     endpoints: &Endpoints,
     family: Family,
     labels: &BTreeMap<String, String>,
     content: Group,
 ) -> EndpointSlice {
-    let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
-    annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
-    annotations.remove("endpoints.kubernetes.io/last-change-trigger-time");
+    let annotations = annotations_of(endpoints);
     EndpointSlice {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", owner::name(&endpoints.metadata))),
@@ -264,6 +269,12 @@ mod tests {
             ["2001:db8::1"]
         );
         assert!(plan(Some(endpoints()), slices.clone()).is_nothing());
+
+        let mut annotated = endpoints();
+        annotated.metadata.annotations = object(json!({"example.test/weight": "2"}));
+        let lines = plan(Some(annotated), slices.clone()).lines();
+        assert_eq!(lines.len(), 2);
+        assert!(lines[0].ends_with(r#"{"metadata":{"annotations":{"example.test/weight":"2"}}}"#));
         assert_eq!(plan(None, slices).lines().len(), 2);
     }
 

@@ -148,7 +148,7 @@ fn only_a_pod_that_lacks_nothing_but_its_node_is_listed_as_cut_off() {
         deleted,
     ];
     let mut slice = created(&plan(&observed(pods, Vec::new())));
-    let listed = nodes::annotation(&slice.metadata, CUT_OFF_PODS);
+    let listed = sampan_client::nodes::annotation(&slice.metadata, CUT_OFF_PODS);
     assert_eq!(listed, Some("healthy"));
     let mut endpoints = slice.endpoints.iter().flatten();
     assert!(endpoints.all(|endpoint| endpoint.conditions.as_ref().unwrap().ready == Some(false)));

@@ -3,6 +3,7 @@
 //! Watches Services, Endpoints and its own slices; the slices are owned by the Endpoints and deleted with them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -165,19 +166,17 @@ fn group_of(subset: &EndpointSubset, family: Family) -> Group {
             })
             .collect(),
         endpoints: addresses
-            .filter(|(address, _)| is_of(address, family))
-            .map(|(address, ready)| endpoint_of(address, ready))
+            .filter_map(|(address, ready)| endpoint_of(address, family, ready))
             .collect(),
     }
 }
 
-fn is_of(address: &EndpointAddress, family: Family) -> bool {
-    address.ip.parse().is_ok_and(|ip| Family::of(ip) == family)
-}
-
-fn endpoint_of(address: &EndpointAddress, ready: bool) -> Endpoint {
-    Endpoint {
-        addresses: vec![address.ip.clone()],
+/// `None` if the address is of another family.
+fn endpoint_of(address: &EndpointAddress, family: Family, ready: bool) -> Option<Endpoint> {
+    let ip: IpAddr = address.ip.parse().ok()?;
+    (Family::of(ip) == family).then(|| Endpoint {
+        // Endpoints accept any spelling of an IPv6 address, but slices must have the canonical one.
+        addresses: vec![ip.to_string()],
         conditions: Some(EndpointConditions {
             ready: Some(ready),
             ..EndpointConditions::default()
@@ -186,7 +185,7 @@ fn endpoint_of(address: &EndpointAddress, ready: bool) -> Endpoint {
         node_name: address.node_name.clone(),
         target_ref: address.target_ref.clone(),
         ..Endpoint::default()
-    }
+    })
 }
 
 fn labels_of(endpoints: &Endpoints) -> BTreeMap<String, String> {
@@ -238,7 +237,7 @@ mod tests {
         object(json!({
             "metadata": {"namespace": "ns", "name": "db", "uid": "uid-db"},
             "subsets": [{
-                "addresses": [{"ip": "192.0.2.1"}, {"ip": "2001:db8::1"}],
+                "addresses": [{"ip": "192.0.2.1"}, {"ip": "2001:DB8:0::1"}],
                 "ports": [{"port": 5432}],
             }],
         }))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, ValueHint, value_parser};
 use sampan_client::HttpsTransport;
-use sampan_client::kubeconfig::Connection;
+use sampan_client::kubeconfig::{Connection, KubeconfigError};
 use sampan_compose::commands::ClusterAccess;
 use sampan_config::Settings;
 use sampan_diagnose::kind::check_name;
@@ -143,10 +143,14 @@ pub(crate) fn installed_settings() -> anyhow::Result<Settings> {
 pub(crate) fn for_compose(matches: &ArgMatches) -> anyhow::Result<ClusterAccess> {
     let settings = installed_settings()?;
     let context = matches.get_one::<String>(CONTEXT).map(String::as_str);
-    let connection =
-        Connection::load(&kubeconfigs(matches, &settings), context).map_err(|error| {
-            anyhow::anyhow!("{error}; run this on a server with sudo, or set KUBECONFIG")
-        })?;
+    let connection = Connection::load(&kubeconfigs(matches, &settings), context).map_err(
+        |error| match &error {
+            KubeconfigError::Read(_, cause) => {
+                anyhow::anyhow!("{error}; {}", kubeconfig_advice(cause))
+            }
+            _ => error.into(),
+        },
+    )?;
     let local = local_node(&settings, &connection);
     if local.is_some() {
         crate::connection::refuse_trial(&settings)?;
@@ -157,6 +161,15 @@ pub(crate) fn for_compose(matches: &ArgMatches) -> anyhow::Result<ClusterAccess>
         local,
         settings,
     })
+}
+
+/// What to do about a kubeconfig that cannot be read.
+pub(crate) fn kubeconfig_advice(error: &std::io::Error) -> &'static str {
+    if error.kind() == std::io::ErrorKind::PermissionDenied {
+        "run this on a server with sudo, or set KUBECONFIG"
+    } else {
+        "run this on a server once it has started (see `sampan status`), or set KUBECONFIG"
+    }
 }
 
 /// The flags that lead kubectl to the same cluster. It finds a list of files in `KUBECONFIG` by itself.

@@ -107,8 +107,13 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 }
 
 fn open_store(client: Client, settings: &Settings) -> anyhow::Result<ImportStore> {
-    let node = sampan_data_dir::stored_node_name(settings).filter(|_| !settings.disable_agent);
-    let node = node.context("this server runs no node, which imports need: use another server")?;
+    anyhow::ensure!(
+        !settings.disable_agent,
+        "this server runs no node, which imports need: use another server"
+    );
+    let node = sampan_data_dir::read_node_name(&settings.data_dir)?.context(
+        "this server's node has not started yet: try again when `sampan status` shows it, or use another server if this one has --disable-agent",
+    )?;
     ImportStore::open(client, node, &settings.agent_dir())
 }
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs or upgrades Sampan: gets the executable and kubectl, then hands over to `sampan install`.
+# Installs or upgrades Sampan: gets the executable, kubectl and crictl, then hands over to `sampan install`.
 # Nothing runs before the last line, so a truncated download of this script changes nothing.
 
 usage() {
@@ -23,8 +23,10 @@ Environment:
   SAMPAN_RELEASE_KEY        minisign public key with which upgrades must be signed (default: the release's)
   SAMPAN_SKIP_START=1       install without starting
   SAMPAN_SKIP_KUBECTL=1     do not add kubectl
+  SAMPAN_SKIP_CRICTL=1      do not add crictl (default: as SAMPAN_SKIP_KUBECTL)
   SAMPAN_SKIP_RUNTIME=1     use the distribution's containerd and runc, although the release has its own
   SAMPAN_KUBECTL_URL        mirror of the Kubernetes download site (default: https://dl.k8s.io/release)
+  SAMPAN_CRICTL_URL         mirror of the releases of cri-tools (default: those on GitHub)
   K3S_*, INSTALL_K3S_*      on a new node, install in k3s mode: with k3s's variables, files and names
   Other SAMPAN_* variables, HTTP_PROXY, HTTPS_PROXY and NO_PROXY are passed to the service.
 END
@@ -289,20 +291,15 @@ use_present_executable() {
     say "warning: ignoring INSTALL_K3S_SKIP_DOWNLOAD: $directory has no executable of Sampan" >&2
 }
 
-# A link to sampan needs a real kubectl behind it.
-has_kubectl() {
-    grep -qs '^file .*[/-]kubectl$' /etc/sampan/installed && return
-    has kubectl || return 1
-    case $(readlink -f "$(command -v kubectl)") in */sampan) return 1 ;; esac
+# has_tool NAME: a link to sampan does not count, because it needs the real program behind it.
+has_tool() {
+    grep -qs "^file .*[/-]$1\$" /etc/sampan/installed && return
+    has "$1" || return 1
+    case $(readlink -f "$(command -v "$1")") in */sampan) return 1 ;; esac
 }
 
 # Puts the official kubectl, verified, at $work/kubectl-linux-$arch.
 download_kubectl() {
-    [ -n "$arch" ] || return 1
-    if [ -n "$(release_checksum "kubectl-linux-$arch")" ]; then
-        from_release "kubectl-linux-$arch"
-        return
-    fi
     site=${SAMPAN_KUBECTL_URL:-https://dl.k8s.io/release}
     minor=$("$binary" version | sed -n 's/.*Kubernetes v\([0-9]*\.[0-9]*\).*/\1/p')
     say "downloading kubectl $minor from $site"
@@ -311,6 +308,31 @@ download_kubectl() {
     kubectl=$site/$(tr -cd 'a-z0-9.-' <"$work/version")/bin/linux/${arch%v7}/kubectl
     download "$kubectl.sha256" "$work/checksum" 2>/dev/null && download "$kubectl" "$work/kubectl-linux-$arch" &&
         has_checksum "$work/kubectl-linux-$arch" "$(head -c 64 "$work/checksum")"
+}
+
+# Puts the official crictl, verified, at $work/crictl-linux-$arch.
+download_crictl() {
+    crictl_version=v1.36.0
+    site=${SAMPAN_CRICTL_URL:-https://github.com/kubernetes-sigs/cri-tools/releases/download}
+    archive=$site/$crictl_version/crictl-$crictl_version-linux-$arch.tar.gz
+    say "downloading crictl $crictl_version from $site"
+    (first_attempts=2 && download "$archive.sha256" "$work/checksum" 2>/dev/null) && download "$archive" "$work/crictl.tar.gz" &&
+        has_checksum "$work/crictl.tar.gz" "$(head -c 64 "$work/checksum")" &&
+        tar -xzOf "$work/crictl.tar.gz" crictl >"$work/crictl-linux-$arch"
+}
+
+# add_tool NAME VARIABLE: unless the machine has the tool, gets it from the release or its makers, and names the file in VARIABLE.
+add_tool() {
+    ! has_tool "$1" || return 0
+    if [ -n "$(release_checksum "$1-linux-$arch")" ]; then
+        (from_release "$1-linux-$arch") && export "$2=$work/$1-linux-$arch" && return
+    elif [ "$1:$arch" = crictl:armv7 ]; then
+        # Its makers publish none.
+        return
+    elif [ -n "$arch" ]; then
+        ("download_$1") && export "$2=$work/$1-linux-$arch" && return
+    fi
+    say "warning: cannot download and verify $1; continuing without it" >&2
 }
 
 # An installed node changes its runtime only through `sampan upgrade`.
@@ -360,7 +382,7 @@ main() {
         --on=*) is_remote=1 board=${word#*=} && continue ;;
         --dry-run) dry_run=1 ;;
         # A witness has no API to use kubectl on, and runs no containers.
-        --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 SAMPAN_SKIP_RUNTIME=1 ;;
+        --witness | --witness=true) SAMPAN_SKIP_KUBECTL=1 SAMPAN_SKIP_CRICTL=1 SAMPAN_SKIP_RUNTIME=1 ;;
         esac
         set -- "$@" "$word"
     done
@@ -397,13 +419,8 @@ main() {
     make_runnable
     download_runtime
 
-    if [ "${SAMPAN_SKIP_KUBECTL:-0}" != 1 ] && ! has_kubectl; then
-        if (download_kubectl); then
-            export SAMPAN_KUBECTL_BINARY="$work/kubectl-linux-$arch"
-        else
-            say "warning: cannot download and verify kubectl; continuing without it" >&2
-        fi
-    fi
+    [ "${SAMPAN_SKIP_KUBECTL:-0}" = 1 ] || add_tool kubectl SAMPAN_KUBECTL_BINARY
+    [ "${SAMPAN_SKIP_CRICTL:-${SAMPAN_SKIP_KUBECTL:-0}}" = 1 ] || add_tool crictl SAMPAN_CRICTL_BINARY
     hand_over "$@"
     advise_on_quick_build
 }

@@ -98,7 +98,7 @@ board_upgrade() {
         upgrade_options="$upgrade_options --dry-run"
     elif [ "$needs_installer" = 1 ]; then
         # Bad options must not be found after the upgrade. A condition around main would turn off its `set -e`.
-        (board_variables && SAMPAN_SKIP_KUBECTL=1 && main "$@" --dry-run) >/dev/null
+        (board_variables && SAMPAN_SKIP_KUBECTL=1 SAMPAN_SKIP_CRICTL=1 && main "$@" --dry-run) >/dev/null
         checked=$?
         [ "$checked" = 0 ] || return 1
     fi
@@ -261,7 +261,7 @@ variables_for_board() {
 # print_job [OPTIONS]
 print_job() {
     has_variables=0
-    ! printf '%s\n' "$variables" | grep -v -e '^export SAMPAN_SKIP_KUBECTL=' -e '^export SAMPAN_KUBECTL_URL=' | grep -q . || has_variables=1
+    ! printf '%s\n' "$variables" | grep -Ev -e '^export SAMPAN_SKIP_(KUBE|CRI)CTL=' -e '^export SAMPAN_(KUBE|CRI)CTL_URL=' | grep -q . || has_variables=1
     upgrade_options=''
     for word in "$@"; do
         shift

@@ -11,7 +11,9 @@ use sampan_installer::environment::{self, Variables};
 use sampan_installer::k3s::{self, K3sMode};
 use sampan_installer::manifest::DEFAULT_DATA_DIR;
 use sampan_installer::plan::{self, Request};
-use sampan_installer::{Error, Outcome, PreviousInstallation, Refusal, Upgrade};
+use sampan_installer::tools::Tool;
+use sampan_installer::{Error, Manifest, Outcome, PreviousInstallation, Refusal, Upgrade};
+use sampan_util::text::shell_word;
 
 use crate::{options, print, tools};
 
@@ -337,7 +339,10 @@ fn next_steps(role: Role, settings: &Settings) -> String {
     if settings.witness {
         return ": the witness runs and has joined. See: sudo sampan member list".to_owned();
     }
-    let first_step = if has_kubectl {
+    let manifest = Manifest::read().ok().flatten().unwrap_or_default();
+    let first_step = if Tool::Kubectl.works_as_typed(&manifest) {
+        "Use the cluster:\n  sudo kubectl get nodes".to_owned()
+    } else if has_kubectl {
         "Use the cluster:\n  sudo sampan kubectl get nodes".to_owned()
     } else {
         format!(
@@ -345,15 +350,17 @@ fn next_steps(role: Role, settings: &Settings) -> String {
             tools::KUBECTL.how_to_get
         )
     };
-    let kubeconfig = settings.write_kubeconfig.display();
+    let kubeconfig = shell_word(&settings.write_kubeconfig.to_string_lossy());
     format!(
         ".
 
 {first_step}
 Run an app, in the directory of its Compose file:
   sudo sampan compose up
-With other tools, as root:
+With helm, k9s and other tools, as root:
   export KUBECONFIG={kubeconfig}
+With ctr:
+  sudo sampan ctr images list
 As another user:
   mkdir -p ~/.kube && (umask 077; sudo cat {kubeconfig} >~/.kube/sampan) && export KUBECONFIG=~/.kube/sampan
 For another machine, print a kubeconfig:

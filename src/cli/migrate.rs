@@ -21,8 +21,9 @@ const DATA_DIR: &str = "data-dir";
 const SET: &str = "set";
 const JOIN: &str = "join";
 /// The installer's. Those of options would make the service differ from what was checked.
-const PASSED_VARIABLES: [&str; 3] = [
+const PASSED_VARIABLES: [&str; 4] = [
     "SAMPAN_BIN_DIR",
+    "SAMPAN_CRICTL_BINARY",
     "SAMPAN_KUBECTL_BINARY",
     "SAMPAN_RELEASE_KEY",
 ];

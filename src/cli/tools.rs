@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use sampan_config::Settings;
-use sampan_installer::plan::PRIVATE_KUBECTL;
+use sampan_daemon::tools::runtime_socket;
+use sampan_installer::tools::private_name;
 use sampan_installer::{Manifest, environment, programs};
-use sampan_kubelet::runtime::supervisor::RuntimeSettings;
 
 use crate::options::{Installation, local_command};
 use crate::print;
@@ -36,8 +36,9 @@ pub(crate) const KUBECTL: Tool = Tool {
         let path = &settings.write_kubeconfig;
         if let (None, Err(error)) = (std::env::var_os("KUBECONFIG"), std::fs::File::open(path)) {
             print::warn(format_args!(
-                "sampan: warning: cannot read {}: {error}; run this on a server with sudo, or set KUBECONFIG",
-                path.display()
+                "sampan: warning: cannot read {}: {error}; {}",
+                path.display(),
+                crate::cluster_access::kubeconfig_advice(&error)
             ));
         }
         vec![("KUBECONFIG", path.into())]
@@ -59,7 +60,7 @@ pub(crate) const CTR: Tool = Tool {
 pub(crate) const CRICTL: Tool = Tool {
     name: "crictl",
     about: "Run crictl against this node's container runtime",
-    how_to_get: "install the package cri-tools, or see https://github.com/kubernetes-sigs/cri-tools/releases",
+    how_to_get: "run install.sh again with network access, install the package cri-tools, or see https://github.com/kubernetes-sigs/cri-tools/releases",
     defaults: |settings| {
         let endpoint = format!("unix://{}", runtime_socket(settings).display());
         vec![
@@ -80,7 +81,7 @@ pub(crate) fn named(name: &str) -> Option<Tool> {
 pub(crate) fn has_kubectl(settings: &Settings) -> bool {
     let files = Manifest::read().ok().flatten().unwrap_or_default().files;
     let is_kubectl =
-        |path: &PathBuf| path.ends_with(KUBECTL.name) || path.ends_with(PRIVATE_KUBECTL);
+        |path: &PathBuf| path.ends_with(KUBECTL.name) || path.ends_with(private_name(KUBECTL.name));
     KUBECTL.find(settings).is_some() || files.iter().any(is_kubectl)
 }
 
@@ -135,14 +136,13 @@ impl Tool {
         self.command(&settings, arguments.iter(), |_| Vec::new())
     }
 
-    /// The installer puts kubectl next to sampan, and a release's ctr below the agent's directory.
+    /// The installer puts kubectl and crictl next to sampan, and a release's ctr below the agent's directory.
     fn find(&self, settings: &Settings) -> Option<PathBuf> {
         let own = std::env::current_exe().unwrap_or_default();
-        let is_kubectl = self.name == KUBECTL.name;
         Some(settings.agent_dir().join("bin").join(self.name))
             .filter(|private| private.is_file())
             .or_else(|| programs::find(self.name, own.parent()))
-            .or_else(|| programs::find(PRIVATE_KUBECTL, own.parent()).filter(|_| is_kubectl))
+            .or_else(|| programs::find(&private_name(self.name), own.parent()))
     }
 
     fn exec<'a>(
@@ -185,13 +185,4 @@ pub(crate) fn node_settings() -> anyhow::Result<Settings> {
     crate::install::adopt_environment(&variables);
     let matches = local_command("tool", &[]).try_get_matches_from(["tool"])?;
     Ok(Installation::of(&matches)?.settings)
-}
-
-fn runtime_socket(settings: &Settings) -> PathBuf {
-    if let Some(endpoint) = &settings.container_runtime_endpoint {
-        let text = endpoint.to_string_lossy();
-        return Path::new(text.strip_prefix("unix://").unwrap_or(&text)).to_owned();
-    }
-    let runtime = RuntimeSettings::new(settings.agent_dir(), PathBuf::new(), PathBuf::new());
-    runtime.state_dir().join("containerd.sock")
 }

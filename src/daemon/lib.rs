@@ -46,6 +46,7 @@ mod server;
 mod server_versions;
 pub mod shutdown_unit;
 mod started;
+pub mod tools;
 pub mod witness;
 
 use anyhow::Context;
@@ -184,6 +185,7 @@ where
     }
     crate::data_location::wait_for_disk(&settings.data_dir);
     crate::data_location::enter(role, &settings)?;
+    tools::refresh(&settings);
     let settings = prepared(settings)?;
     if let Some(replaced) = sampan_upgrade::finish(&settings)? {
         tracing::warn!(replaced = %replaced.display(), "an interrupted upgrade had changed the datastore's format; restored the backup from before it");

@@ -284,16 +284,17 @@ pub fn runtime_name(architecture: &str) -> String {
     format!("runtime-linux-{architecture}.tar.gz")
 }
 
-/// Whether this is the name of our executable, of kubectl or of the runtime. Only these fixed names are ever opened.
+/// Whether this is the name of our executable, of kubectl, crictl or the runtime. Only these fixed names are ever opened.
 pub fn is_program(name: &str) -> bool {
     ARCHITECTURES.iter().any(|arch| {
         name == format!("kubectl-linux-{arch}")
+            || name == format!("crictl-linux-{arch}")
             || name == runtime_name(arch)
             || executable_names(arch).iter().any(|it| it == name)
     })
 }
 
-/// The lines of a `SHA256SUMS` that name a kubectl, a runtime, or our executable for another architecture.
+/// The lines of a `SHA256SUMS` that name a tool, a runtime, or our executable for another architecture.
 fn servable(sums: &str, own: &str) -> Vec<(String, String)> {
     let mut files = checksums(sums);
     files.retain(|(_, name)| is_program(name) && !executable_names(own).contains(name));

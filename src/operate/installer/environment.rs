@@ -15,6 +15,7 @@ pub(crate) const URL: &str = "SAMPAN_URL";
 pub(crate) const BIN_DIR: &str = "SAMPAN_BIN_DIR";
 pub(crate) const SKIP_START: &str = "SAMPAN_SKIP_START";
 pub(crate) const KUBECTL_BINARY: &str = "SAMPAN_KUBECTL_BINARY";
+pub(crate) const CRICTL_BINARY: &str = "SAMPAN_CRICTL_BINARY";
 pub(crate) const RUNTIME_ARCHIVE: &str = "SAMPAN_RUNTIME_ARCHIVE";
 pub const RELEASE_KEY: &str = "SAMPAN_RELEASE_KEY";
 
@@ -24,11 +25,14 @@ pub(crate) const INSTALLER_VARIABLES: &[&str] = &[
     BIN_DIR,
     SKIP_START,
     KUBECTL_BINARY,
+    CRICTL_BINARY,
     RELEASE_KEY,
     RUNTIME_ARCHIVE,
     crate::k3s::SERVICE_VARIABLE,
     "SAMPAN_BINARY",
+    "SAMPAN_CRICTL_URL",
     "SAMPAN_KUBECTL_URL",
+    "SAMPAN_SKIP_CRICTL",
     "SAMPAN_SKIP_KUBECTL",
     "SAMPAN_SKIP_RUNTIME",
 ];

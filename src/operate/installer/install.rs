@@ -18,7 +18,7 @@ use crate::signature::{KEY_FILE, Keys};
 use crate::wait::Node;
 use crate::{
     Error, Manager, Manifest, Refusal, Report, data_disk, data_location, manual, packages, proxy,
-    templates,
+    templates, tools,
 };
 
 /// What an earlier installation left.
@@ -121,17 +121,20 @@ pub fn install(
     manifest.k3s_service = k3s_mode.map(|mode| mode.service.clone());
     let bin_dir = path_in(environment::BIN_DIR).map(absolute).transpose()?;
     let destination = Destination::choose(&running, bin_dir.as_deref(), &manifest);
-    let links_kubectl = k3s_mode.is_some_and(|mode| mode.links_kubectl);
-    let kubectl = path_in(environment::KUBECTL_BINARY);
-    let kubectl = kubectl.zip(kubectl_path(&destination, links_kubectl)?);
     install_files(
         &running,
-        kubectl,
         &destination,
         &config.arguments,
         &mut manifest,
         report,
     )?;
+    let kubeconfig = absolute(&settings.write_kubeconfig)?;
+    let tools = tools::Installation {
+        destination: &destination,
+        k3s_mode,
+        kubeconfig: &kubeconfig,
+    };
+    tools.install(caller, &mut manifest, report)?;
     // The manifest no longer names that directory, so no uninstall would find these files.
     if let Err(error) = data_location::remove_unused(&previous_dir, &data_dir, has_new_runtime) {
         report(format!("warning: {error}"));
@@ -139,7 +142,7 @@ pub fn install(
     if let Some(mode) = k3s_mode {
         let settings = Settings {
             data_dir: data_dir.clone(),
-            write_kubeconfig: absolute(&settings.write_kubeconfig)?,
+            write_kubeconfig: kubeconfig,
             ..settings.clone()
         };
         let installation = aliases::Installation {
@@ -232,22 +235,6 @@ fn lacks_join_options(role: Role, settings: &Settings) -> bool {
     }
 }
 
-/// Where kubectl is installed; `None` if it is there already. It gives way to a link under its name.
-fn kubectl_path(destination: &Destination, links_kubectl: bool) -> Result<Option<PathBuf>, Error> {
-    let public = destination.kubectl();
-    let is_link =
-        files::link_target(&public)?.is_some() && files::is_same(&public, &destination.executable);
-    if files::exists(&public)? && !is_link {
-        return Ok(None);
-    }
-    let path = if is_link || links_kubectl {
-        destination.private_kubectl()
-    } else {
-        public
-    };
-    Ok((!files::exists(&path)?).then_some(path))
-}
-
 /// Runs `sampan ROLE --check`, so that a running service is not stopped for options that cannot start.
 fn validate(
     running: &Path,
@@ -308,24 +295,15 @@ fn refuse_data_dir_change(previous: &PreviousInstallation, new: &Path) -> Result
 /// Lists the files in the manifest before it writes them, so that an interrupted installation can be uninstalled.
 fn install_files(
     running: &Path,
-    kubectl: Option<(&Path, PathBuf)>,
     destination: &Destination,
     arguments: &Arguments,
     manifest: &mut Manifest,
     report: Report,
 ) -> Result<(), Error> {
     let executable = &destination.executable;
-    let mut copies = Vec::new();
     if !destination.is_packaged {
         manifest.files.insert(0, executable.clone());
         manifest.add_missing_directories(executable.parent().unwrap_or(executable))?;
-    }
-    if !files::is_same(running, executable) {
-        copies.push((running, executable.clone()));
-    }
-    if let Some((from, to)) = kubectl {
-        manifest.files.push(to.clone());
-        copies.push((from, to));
     }
     let mut service_files = templates::render(manifest.manager, executable, arguments);
     if manifest.k3s_service.is_some() && manifest.manager == Manager::Systemd {
@@ -339,9 +317,9 @@ fn install_files(
     manifest.directories.push("/etc/sampan".into());
     manifest.write()?;
 
-    for (from, to) in copies {
-        report(format!("installing {}", to.display()));
-        files::copy_executable(from, &to)?;
+    if !files::is_same(running, executable) {
+        report(format!("installing {}", executable.display()));
+        files::copy_executable(running, executable)?;
     }
     service_files
         .iter()

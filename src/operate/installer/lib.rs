@@ -27,6 +27,7 @@ pub mod runtime;
 mod service;
 pub mod signature;
 mod templates;
+pub mod tools;
 mod upgrade;
 mod wait;
 

@@ -12,8 +12,6 @@ use crate::{Manifest, PreviousInstallation, Refusal, proxy};
 const DEFAULT_BIN_DIR: &str = "/usr/local/bin";
 /// Where distribution packages put the executable.
 const PACKAGED_EXECUTABLE: &str = "/usr/bin/sampan";
-/// The name of the real kubectl behind a `kubectl` that is a link to the executable.
-pub const PRIVATE_KUBECTL: &str = "sampan-kubectl";
 /// Each of these replaces the other.
 const TOKEN_OPTIONS: [&str; 2] = ["token", "token-file"];
 
@@ -188,16 +186,13 @@ impl Destination {
         }
     }
 
-    pub(crate) fn kubectl(&self) -> PathBuf {
-        match self.is_packaged {
-            true => Path::new(DEFAULT_BIN_DIR).join("kubectl"),
-            false => self.executable.with_file_name("kubectl"),
+    /// Where a command of this name is installed. A package's directory is not ours to write to.
+    pub(crate) fn tool(&self, name: &str) -> PathBuf {
+        if self.is_packaged {
+            Path::new(DEFAULT_BIN_DIR).join(name)
+        } else {
+            self.executable.with_file_name(name)
         }
-    }
-
-    /// Where the real kubectl is if `kubectl` is a link to the executable.
-    pub(crate) fn private_kubectl(&self) -> PathBuf {
-        self.kubectl().with_file_name(PRIVATE_KUBECTL)
     }
 }
 

@@ -15,10 +15,10 @@ use crate::files::{self, EXECUTABLE, PRIVATE, PUBLIC};
 use crate::manifest::DEFAULT_DATA_DIR;
 use crate::plan::Destination;
 use crate::templates::{self, SYSTEMD_UNIT, shell_quote};
-use crate::{Error, Manager, Manifest, PreviousInstallation, Refusal, Report, environment};
+use crate::{Error, Manager, Manifest, PreviousInstallation, Refusal, Report, environment, tools};
 
 /// The line by which a file is known as ours.
-const MARK: &str =
+pub(crate) const MARK: &str =
     "# Sampan made this file; `sampan uninstall` removes it as long as it has this line.";
 pub(crate) const MODE_MARKER: &str = host::MODE_MARKER;
 const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
@@ -29,7 +29,7 @@ const TOKENS: [(&str, &str); 3] = [
     ("agent-token", "node-token"),
 ];
 
-/// A path of k3s that the installer has created.
+/// A path of k3s, or the wrapper of a tool, that the installer has created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alias {
     pub path: PathBuf,
@@ -114,9 +114,10 @@ impl Installation<'_> {
         disk::create_dir(&directory, disk::PRIVATE_DIRECTORY)?;
 
         let mut planned = self.plan();
-        if self.mode.links_kubectl && files::exists(&self.destination.private_kubectl())? {
+        let real_kubectl = self.destination.tool(&tools::private_name("kubectl"));
+        if self.mode.links_kubectl && files::exists(&real_kubectl)? {
             let link = Content::Link(self.destination.executable.clone());
-            planned.push((self.destination.kubectl(), link));
+            planned.push((self.destination.tool("kubectl"), link));
         }
         remove_outdated_links(&planned, manifest)?;
         for (path, content) in planned {
@@ -128,7 +129,7 @@ impl Installation<'_> {
     fn plan(&self) -> Vec<(PathBuf, Content)> {
         let executable = &self.destination.executable;
         let service = &self.mode.service;
-        let command = |name: &str| self.destination.kubectl().with_file_name(name);
+        let command = |name: &str| self.destination.tool(name);
 
         let mut planned = vec![(command("k3s"), Content::Link(executable.clone()))];
         planned.extend(scripts(&command("k3s"), executable, service, self.settings));
@@ -372,7 +373,11 @@ fn place(
     }
 }
 
-fn record(path: &Path, target: Option<PathBuf>, manifest: &mut Manifest) -> Result<(), Error> {
+pub(crate) fn record(
+    path: &Path,
+    target: Option<PathBuf>,
+    manifest: &mut Manifest,
+) -> Result<(), Error> {
     manifest.add_missing_directories(path.parent().unwrap_or(path))?;
     manifest.aliases.retain(|alias| alias.path != path);
     manifest.aliases.push(Alias {

@@ -105,6 +105,8 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           path: built
+      - name: Download kubectl, crictl, containerd and runc
+        run: packaging/tools "$RUNNER_TEMP/tools" >"$RUNNER_TEMP/tool-options"
       - name: Pack
         env:
           SECRET_KEY: ${{ secrets.MINISIGN_SECRET_KEY }}
@@ -118,7 +120,8 @@ jobs:
             sign=(--sign "$RUNNER_TEMP/release.key")
           fi
           unset SECRET_KEY
-          packaging/release --out release --compression 9 "${sign[@]}" \
+          mapfile -t tools <"$RUNNER_TEMP/tool-options"
+          packaging/release --out release --compression 9 "${sign[@]}" "${tools[@]}" \
             --url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME" \
             --latest-url "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/latest/download" \
             --binary amd64=built/amd64/sampan --binary arm64=built/arm64/sampan --binary armv7=built/armv7/sampan

@@ -5,6 +5,7 @@ mod data_dir;
 mod piped;
 mod playbook;
 mod remote;
+mod tools;
 
 use std::path::Path;
 

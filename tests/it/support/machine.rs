@@ -127,6 +127,7 @@ impl Machine {
             .env_remove("SAMPAN_TEST_LONG")
             .env_remove("SAMPAN_TEST_RUNTIME")
             .env("SAMPAN_KUBECTL_URL", format!("{WEB_URL}/kubernetes"))
+            .env("SAMPAN_CRICTL_URL", format!("{WEB_URL}/cri-tools"))
             .env("SAMPAN_SKIP_KUBECTL", "1");
         for name in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {
             command.env_remove(name).env_remove(name.to_lowercase());

@@ -6,8 +6,8 @@ use std::process::Command;
 use crate::support::machine::{Ended, Machine, WEB_URL, difference, fails};
 use crate::support::{Scratch, attempt, eventually, output, run, tools};
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-const ARCH: &str = if cfg!(target_arch = "aarch64") {
+pub(super) const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+pub(super) const ARCH: &str = if cfg!(target_arch = "aarch64") {
     "arm64"
 } else {
     "amd64"
@@ -20,21 +20,21 @@ install) echo "ran: $* stdin=$(cat) token=${SAMPAN_TOKEN:-} proxy=${https_proxy:
 esac
 "#;
 
-fn release(out: &Path, options: &[String]) {
+pub(super) fn release(out: &Path, options: &[String]) {
     run(Command::new(format!("{ROOT}/packaging/release"))
         .args(["--url", WEB_URL, "--compression=1", "--out"])
         .arg(out)
         .args(options));
 }
 
-fn shell_in(directory: &Path, line: &str) -> String {
+pub(super) fn shell_in(directory: &Path, line: &str) -> String {
     run(Command::new("sh")
         .args(["-ec", line])
         .current_dir(directory))
 }
 
 /// Runs a shell line on the machine, with the installer's kubectl step on.
-fn typed(machine: &Machine, line: &str) -> Command {
+pub(super) fn typed(machine: &Machine, line: &str) -> Command {
     let mut command = machine.command("sh");
     command.args(["-c", line]).env_remove("SAMPAN_SKIP_KUBECTL");
     command

@@ -1,6 +1,7 @@
 //! Prepares a container's mounts on the host.
 
 pub mod image;
+mod nested;
 
 use crate::dirs::PodDirs;
 use crate::docker::disks;
@@ -51,6 +52,7 @@ pub fn prepare(inputs: &MountInputs<'_>) -> Result<Vec<Mount>, String> {
         mounts.push(hosts_mount(inputs)?);
     }
     mounts.extend(message_mount(inputs)?);
+    nested::create_mount_points(inputs, &mounts).map_err(|error| error.to_string())?;
     Ok(mounts)
 }
 

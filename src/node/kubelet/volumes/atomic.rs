@@ -6,7 +6,7 @@
 
 use super::Error;
 use super::payload::Payload;
-use std::collections::BTreeSet;
+use sampan_util::disk;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub fn write(
         fs::rename(&next, &data).map_err(Error::file("cannot replace", &data))?;
         changed = true;
     }
-    link_names(target, payload)?;
+    link_names(target, Path::new(DATA))?;
     if let Some(old) = current.filter(|_| changed) {
         super::remove(&old)?;
     }
@@ -91,26 +91,57 @@ fn set_mode(path: &Path, mode: u32) -> Result<(), Error> {
         .map_err(Error::file("cannot set the mode of", path))
 }
 
-/// Links the first component of every path, and removes links that lead nowhere any more.
-fn link_names(target: &Path, payload: &Payload) -> Result<(), Error> {
-    let wanted: BTreeSet<&str> = payload
-        .keys()
-        .filter_map(|path| path.split('/').next())
-        .collect();
-    let entries = fs::read_dir(target).map_err(Error::file("cannot read", target))?;
-    for entry in entries.flatten() {
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if !name.starts_with("..") && !wanted.contains(name.as_ref()) {
-            remove_link(&entry.path())?;
+/// Links every name of `data`, which is relative to `directory`, and removes the links that lead nowhere any more.
+///
+/// Anything else in the directory is a mount point or leads to one, and stays. Where such a directory has the name of one
+/// in `data`, that one's content is linked into it.
+fn link_names(directory: &Path, data: &Path) -> Result<(), Error> {
+    let content = directory.join(data);
+    for path in disk::list(directory)?.unwrap_or_default() {
+        let name = path.file_name().unwrap_or_default();
+        if name.as_encoded_bytes().starts_with(b"..") {
+            continue;
+        }
+        match fs::read_link(&path) {
+            Ok(target) if target == data.join(name) && !path.exists() => remove_link(&path)?,
+            Err(_) if path.is_dir() => link_names(&path, &Path::new("..").join(data).join(name))?,
+            _ => {}
         }
     }
-    for name in wanted {
-        let link = target.join(name);
+
+    if !content.is_dir() {
+        return Ok(());
+    }
+    for path in disk::list(&content)?.unwrap_or_default() {
+        let name = path.file_name().unwrap_or_default();
+        let link = directory.join(name);
         if fs::symlink_metadata(&link).is_err() {
-            symlink(Path::new(DATA).join(name), &link)
-                .map_err(Error::file("cannot create", &link))?;
+            symlink(data.join(name), &link).map_err(Error::file("cannot create", &link))?;
         }
+    }
+    Ok(())
+}
+
+/// Creates a mount point at `relative`, outside the timestamped directory: removing that would detach the mount.
+pub fn create_mount_point(target: &Path, relative: &Path, is_file: bool) -> Result<(), Error> {
+    let point = target.join(relative);
+    let mut path = target.to_owned();
+    for name in relative {
+        path.push(name);
+        if path.is_symlink() && path.is_dir() && !path.ends_with(DATA) {
+            remove_link(&path)?;
+        }
+        if path.exists() {
+            continue;
+        }
+
+        let created = if is_file && path == point {
+            fs::write(&path, "")
+        } else {
+            fs::create_dir(&path)
+        };
+        created.map_err(Error::file("cannot create the mount point", &path))?;
+        link_names(target, Path::new(DATA))?;
     }
     Ok(())
 }
@@ -162,6 +193,31 @@ mod tests {
         assert_eq!(fs::read_to_string(dir.join("a")).unwrap(), "3");
         assert!(!dir.join("sub").exists());
         assert!(!dir.join(before).exists());
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn mount_points_outlast_an_update_and_hide_no_file() {
+        let dir = std::env::temp_dir().join(format!("sampan-nested-{}", rand::random::<u64>()));
+        fs::create_dir(&dir).unwrap();
+        put(&dir, &[("sub/a", "1"), ("sub/old", "1")]);
+        let points = [("conf.d", false), ("sub/deep/more", false), ("key", true)];
+        for (point, is_file) in points {
+            create_mount_point(&dir, point.as_ref(), is_file).unwrap();
+        }
+        assert_eq!(fs::read_to_string(dir.join("sub/old")).unwrap(), "1");
+
+        assert!(put(&dir, &[("sub/a", "2"), ("sub/new", "3")]));
+        assert!(!put(&dir, &[("sub/a", "2"), ("sub/new", "3")]));
+        for (point, is_file) in points {
+            assert_eq!(fs::metadata(dir.join(point)).unwrap().is_file(), is_file);
+        }
+        assert_eq!(fs::read_to_string(dir.join("sub/a")).unwrap(), "2");
+        assert_eq!(fs::read_to_string(dir.join("sub/new")).unwrap(), "3");
+        assert!(!dir.join("sub/old").is_symlink());
+
+        assert!(put(&dir, &[]));
+        assert!(dir.join("sub/deep/more").is_dir() && !dir.join("sub/a").is_symlink());
         fs::remove_dir_all(&dir).unwrap();
     }
 }

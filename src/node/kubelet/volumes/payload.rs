@@ -45,6 +45,15 @@ pub fn check_size(bytes: usize) -> Result<(), String> {
     Ok(())
 }
 
+/// Spells each path in one way: the API accepts `./a`, `a//b` and `a/`.
+pub fn clean(payload: Payload) -> Payload {
+    let files = payload.into_iter().map(|(path, file)| {
+        let names = path.split('/').filter(|name| !matches!(*name, "" | "."));
+        (Vec::from_iter(names).join("/"), file)
+    });
+    files.collect()
+}
+
 pub const DEFAULT_MODE: i32 = 0o644;
 
 pub fn mode(asked: Option<i32>) -> u32 {
@@ -198,5 +207,13 @@ mod tests {
         };
         let items: Vec<KeyToPath> = (0..65).map(item).collect();
         assert!(config_map(Some(&map), &selection(Some(&items), false)).is_err());
+    }
+
+    #[test]
+    fn paths_are_cleaned() {
+        let paths = ["./a", "a", "b//./c/", ".hidden"];
+        let files = paths.map(|path| (path.to_owned(), File::new(Vec::new(), 0o644)));
+        let cleaned = clean(files.into());
+        assert_eq!(Vec::from_iter(cleaned.keys()), [".hidden", "a", "b/c"]);
     }
 }

@@ -166,7 +166,7 @@ fn files(sources: &VolumeSources<'_>, volume: &Volume) -> Result<VolumeSetup, Er
 
 fn shown(payload: Payload, in_memory: bool, plugin: &'static str) -> VolumeSetup {
     VolumeSetup::Files {
-        payload,
+        payload: payload::clean(payload),
         in_memory,
         plugin,
     }

@@ -70,27 +70,24 @@ fn reference(tail: &str) -> Option<(&str, &str)> {
     tail.strip_prefix('(')?.split_once(')')
 }
 
-/// As [`expand`], but every name must be known: used for `subPathExpr`.
+/// As [`expand`], but every name must have a value. In a `subPathExpr`, an empty one would expose the directory above.
 pub fn expand_strict<'a>(
     input: &str,
     lookup: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, String> {
-    let missing = std::cell::RefCell::new(Vec::new());
+    let missing = std::cell::RefCell::new(std::collections::BTreeSet::new());
     let output = expand(input, |name| {
-        let value = lookup(name);
+        let value = lookup(name).filter(|value| !value.is_empty());
         if value.is_none() {
-            missing.borrow_mut().push(name.to_owned());
+            missing.borrow_mut().insert(name.to_owned());
         }
         value
     })?;
-    let missing = missing.into_inner();
+    let missing = Vec::from_iter(missing.into_inner());
     if missing.is_empty() {
         Ok(output)
     } else {
-        Err(format!(
-            "missing value for variable(s) {}",
-            missing.join(", ")
-        ))
+        Err(format!("missing value for {}", missing.join(", ")))
     }
 }
 
@@ -119,7 +116,11 @@ mod tests {
         ] {
             assert_eq!(expand(input, lookup).unwrap(), expected, "{input}");
         }
-        assert!(expand_strict("$(NO)", lookup).is_err());
+        assert_eq!(expand_strict("$(A)/$$(NO)", lookup).unwrap(), "1/$(NO)");
+        assert_eq!(
+            expand_strict("$(NO)/$(EMPTY)/$(NO)", lookup).unwrap_err(),
+            "missing value for EMPTY, NO"
+        );
     }
 
     #[test]

@@ -54,22 +54,27 @@ fn unless_refused(result: rustix::io::Result<()>) -> rustix::io::Result<()> {
     }
 }
 
+/// A directory comes after its content, so that `OnRootMismatch` resumes a walk that was interrupted.
 fn give(file: &OwnedFd, group: u32, access: u32) -> rustix::io::Result<()> {
     let found = fstat(file)?;
     let kind = FileType::from_raw_mode(found.st_mode);
+    let is_folder = kind == FileType::Directory;
+    if is_folder {
+        give_content(file, group, access)?;
+    }
+
     let gid = Some(Gid::from_raw(group));
     unless_refused(chownat(file, "", None, gid, AtFlags::EMPTY_PATH))?;
     if kind == FileType::Symlink {
         return Ok(());
     }
-    let is_folder = kind == FileType::Directory;
     let mode = wanted(found.st_mode & 0o7777, is_folder, access);
     // `fchmod` does not work on an `O_PATH` descriptor.
     let itself = format!("/proc/self/fd/{}", file.as_raw_fd());
-    unless_refused(rustix::fs::chmod(itself, Mode::from_raw_mode(mode)))?;
-    if !is_folder {
-        return Ok(());
-    }
+    unless_refused(rustix::fs::chmod(itself, Mode::from_raw_mode(mode)))
+}
+
+fn give_content(file: &OwnedFd, group: u32, access: u32) -> rustix::io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let folder = openat(file, ".", flags, Mode::empty())?;
     for entry in Dir::read_from(&folder)? {

@@ -12,7 +12,7 @@ use crate::hosts;
 use crate::pod;
 use crate::volumes::{MountedVolumes, subpath};
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
-use sampan_cri::runtime::v1::{Device, Mount, MountPropagation};
+use sampan_cri::runtime::v1::{ContainerConfig, Device, Mount, MountPropagation};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -75,6 +75,19 @@ pub fn devices(container: &Container, volumes: &MountedVolumes) -> Result<Vec<De
         .flatten()
         .map(device)
         .collect()
+}
+
+/// Adds the supplemental groups that the Pod's PersistentVolumes name.
+pub fn add_groups(volumes: &MountedVolumes, config: &mut ContainerConfig) {
+    let linux = config.linux.as_mut();
+    let Some(context) = linux.and_then(|linux| linux.security_context.as_mut()) else {
+        return;
+    };
+    for group in volumes.values().filter_map(|volume| volume.group) {
+        if !context.supplemental_groups.contains(&group) {
+            context.supplemental_groups.push(group);
+        }
+    }
 }
 
 pub fn wants_recursive_read_only(mount: &VolumeMount) -> bool {

@@ -105,8 +105,14 @@ impl PluginClient {
         Ok(response.await?.into_inner())
     }
 
-    /// A unary call, which on the wire is a stream of one message. The error is text for an event.
+    /// Like [`Self::try_call`], with the error as text for an event.
     pub async fn call<R: Message>(&self, method: &str, request: impl Message) -> Result<R, String> {
+        let result = self.try_call(method, request).await;
+        result.map_err(|status| describe_failure(method, &status))
+    }
+
+    /// A unary call, which on the wire is a stream of one message.
+    async fn try_call<R: Message>(&self, method: &str, request: impl Message) -> Result<R, Status> {
         let call = async {
             let mut stream = self.stream(method, request).await?;
             let response = stream.message().await?;
@@ -114,17 +120,18 @@ impl PluginClient {
             response.ok_or_else(|| Status::internal("no response"))
         };
         let late = |_| Err(Status::deadline_exceeded("context deadline exceeded"));
-        let result = tokio::time::timeout(self.timeout, call)
+        tokio::time::timeout(self.timeout, call)
             .await
-            .unwrap_or_else(late);
-        result.map_err(|status| {
-            format!(
-                "{method} failed: rpc error: code = {:?} desc = {}",
-                status.code(),
-                status.message()
-            )
-        })
+            .unwrap_or_else(late)
     }
+}
+
+fn describe_failure(method: &str, status: &Status) -> String {
+    format!(
+        "{method} failed: rpc error: code = {:?} desc = {}",
+        status.code(),
+        status.message()
+    )
 }
 
 /// A path through the socket's open directory, if its own is too long to connect to. Drivers choose names that just fit
@@ -142,18 +149,23 @@ fn short_path(socket: &Path) -> Option<(fs::File, PathBuf)> {
 
 /// Serializes the calls about one volume or claim.
 #[derive(Default)]
-struct KeyedLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub(crate) struct KeyedLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
 impl KeyedLocks {
     async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.0.lock();
-            locks.retain(|_, lock| lock.strong_count() > 0);
-            let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
-            locks.insert(key.to_owned(), Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
+        self.get(key).lock_owned().await
+    }
+
+    pub(crate) fn blocking_lock(&self, key: &str) -> OwnedMutexGuard<()> {
+        self.get(key).blocking_lock_owned()
+    }
+
+    fn get(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(key.to_owned(), Arc::downgrade(&lock));
+        lock
     }
 }
 

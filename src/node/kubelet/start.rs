@@ -323,6 +323,7 @@ impl StartSequence {
             cgroup_files: context.container_files(),
         })?;
         identity.add_groups(&mut config);
+        mounts::add_groups(&self.volumes, &mut config);
         self.limit_recursive_mounts(container, &mut config).await?;
         config.devices = mounts::devices(container, &self.volumes)?;
         self.grant_host_devices(container, &mut config).await?;

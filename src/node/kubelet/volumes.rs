@@ -23,13 +23,18 @@ pub mod subpath;
 pub mod token;
 pub(crate) mod tree;
 
+mod claim;
 pub mod hold;
 mod host_path;
+#[cfg(test)]
+mod tests;
 mod trust_bundle;
+mod users;
 
 use crate::context::Context;
 use crate::dirs::PodDirs;
 use crate::plugins::csi::volume::CsiVolume;
+use claim::ClaimTerms;
 use k8s_openapi::api::core::v1::Pod;
 use payload::Payload;
 use sampan_cri::containerd::types::Mount;
@@ -37,11 +42,14 @@ use sampan_reasons::kubelet::PATH_MISSING;
 use sampan_util::disk;
 use std::collections::HashMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub use resolve::{ResolvedVolumes, VolumeSources, resolve_all};
 
 pub(crate) const IMAGE: &str = "kubernetes.io~image";
+const EMPTY_DIR: &str = "kubernetes.io~empty-dir";
+const LOCAL: &str = "kubernetes.io~local-volume";
 
 /// How to set up one volume.
 #[derive(Debug, Clone, PartialEq)]
@@ -50,6 +58,8 @@ pub enum VolumeSetup {
         /// `Some` for a tmpfs, with its size limit in bytes if it has one.
         memory: Option<Option<i64>>,
     },
+    /// An emptyDir on hugetlbfs.
+    HugePages { page_size: i64 },
     HostPath {
         path: PathBuf,
         kind: String,
@@ -77,11 +87,12 @@ pub enum VolumeSetup {
 impl VolumeSetup {
     fn plugin(&self) -> &'static str {
         match self {
-            Self::EmptyDir { .. } => "kubernetes.io~empty-dir",
+            Self::EmptyDir { .. } => EMPTY_DIR,
+            Self::HugePages { .. } => "kubernetes.io~huge-pages",
             Self::HostPath { .. } => "kubernetes.io~host-path",
             Self::Files { plugin, .. } => plugin,
             Self::Image { .. } => IMAGE,
-            Self::Existing { .. } | Self::Block { .. } => "kubernetes.io~local-volume",
+            Self::Existing { .. } | Self::Block { .. } => LOCAL,
             Self::Helper(mount) => mount.plugin(),
             Self::Csi(_) => "kubernetes.io~csi",
         }
@@ -89,15 +100,33 @@ impl VolumeSetup {
 }
 
 /// A volume that containers can mount.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MountedVolume {
     pub path: PathBuf,
     pub read_only: bool,
     /// The path is a block device, for `volumeDevices`.
     pub is_block: bool,
+    /// A supplemental group that the volume gives to all containers of its Pod.
+    pub group: Option<i64>,
 }
 
 pub type MountedVolumes = HashMap<String, MountedVolume>;
+
+/// A Warning event for the Pod, about a volume that is set up but not quite as written.
+#[derive(Debug)]
+pub struct Warning {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+/// The result of [`apply_all`].
+#[derive(Debug, Default)]
+pub struct AppliedVolumes {
+    pub mounted: MountedVolumes,
+    /// Volumes that cannot be set up, and why.
+    pub failed: Vec<(String, String)>,
+    pub warnings: Vec<Warning>,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -173,12 +202,49 @@ async fn responsive(work: VolumeSetup) -> Result<VolumeSetup, String> {
     Ok(work)
 }
 
-/// Sets up one volume. Blocking.
-pub fn apply(
+/// Sets up each volume that has been resolved. Blocking.
+pub fn apply_all(pod: &Pod, dirs: &PodDirs, mut resolved: ResolvedVolumes) -> AppliedVolumes {
+    let mut applied = AppliedVolumes {
+        mounted: MountedVolumes::new(),
+        failed: resolved.failed,
+        warnings: resolved.warnings,
+    };
+    for (name, work) in resolved.work {
+        let terms = resolved.terms.remove(&name).unwrap_or_default();
+        let fs_group = resolve::fs_group(pod);
+        let result = reserve(pod, dirs, &name, &terms)
+            .and_then(|()| apply(dirs, &name, &work, fs_group, &mut applied.warnings));
+        match result {
+            Ok(mut volume) => {
+                volume.group = terms.group;
+                applied.mounted.insert(name, volume);
+            }
+            Err(error) => applied.failed.push((name, error.to_string())),
+        }
+    }
+    applied
+}
+
+/// Enforces `ReadWriteOncePod`. The scheduler does not see a Pod that was deleted by force and still runs.
+fn reserve(pod: &Pod, dirs: &PodDirs, name: &str, terms: &ClaimTerms) -> Result<(), Error> {
+    let Some(volume) = &terms.exclusive else {
+        return Ok(());
+    };
+    users::join(dirs, ("exclusive", name), volume, |is_shared| {
+        if is_shared && !claim::has_run(pod) {
+            let problem = "the volume is ReadWriteOncePod, and another Pod still uses it";
+            return Err(Error::Source(problem.to_owned()));
+        }
+        Ok(())
+    })
+}
+
+fn apply(
     dirs: &PodDirs,
     name: &str,
     work: &VolumeSetup,
     fs_group: FsGroup,
+    warnings: &mut Vec<Warning>,
 ) -> Result<MountedVolume, Error> {
     let own = dirs.volume(work.plugin(), name);
     match work {
@@ -191,7 +257,18 @@ pub fn apply(
                         .map_err(Error::file("cannot mount tmpfs on", &own))?;
                 }
             }
-            Ok(ours(own, false))
+            Ok(mounted(own, false))
+        }
+        VolumeSetup::HugePages { page_size } => {
+            // Releases before 0.8.0 made a directory on disk, which the Pod's containers may be using.
+            let on_disk = dirs.volume(EMPTY_DIR, name);
+            if disk::exists(&on_disk)? {
+                return Ok(mounted(on_disk, false));
+            }
+            make_dir(&own, 0o750)?;
+            mount::hugetlbfs(&own, *page_size, fs_group.gid)
+                .map_err(Error::file("cannot mount hugetlbfs on", &own))?;
+            Ok(mounted(own, false))
         }
         VolumeSetup::Files {
             payload, in_memory, ..
@@ -203,7 +280,7 @@ pub fn apply(
             }
             let finish = |dir: &Path| owner::set(dir, fs_group.gid, true);
             atomic::write(&own, payload, finish)?;
-            Ok(ours(own, true))
+            Ok(mounted(own, true))
         }
         VolumeSetup::HostPath {
             path,
@@ -211,62 +288,46 @@ pub fn apply(
             read_only,
         } => {
             host_path::check(path, kind)?;
-            Ok(MountedVolume {
-                path: path.clone(),
-                read_only: *read_only,
-                is_block: false,
-            })
+            Ok(mounted(path.clone(), *read_only))
         }
         VolumeSetup::Block { path, read_only } => {
             host_path::check(path, "BlockDevice")?;
             Ok(MountedVolume {
-                path: path.clone(),
-                read_only: *read_only,
                 is_block: true,
+                ..mounted(path.clone(), *read_only)
             })
         }
         VolumeSetup::Csi(_) => Err(Error::Source("the volume is not published".to_owned())),
         VolumeSetup::Helper(mount) => {
-            // As upstream, fsGroup leaves NFS alone. Elsewhere it is applied once per Pod.
-            let done = dirs.volume("fs-group", name);
-            if matches!(mount.source, helper::MountSource::Device { .. })
-                && !mount.read_only
-                && !disk::exists(&done)?
-            {
-                fs_group.take_over(&own)?;
-                make_dir(&done, 0o750)?;
+            let volume = mounted(own, mount.read_only);
+            // As upstream, fsGroup leaves NFS alone.
+            if let helper::MountSource::Device { path, .. } = &mount.source {
+                let source = path.to_string_lossy();
+                users::join(dirs, ("fs-group", name), &source, |is_shared| {
+                    fs_group.apply(name, &volume, is_shared, warnings)
+                })?;
             }
-            Ok(MountedVolume {
-                path: own,
-                read_only: mount.read_only,
-                is_block: false,
-            })
+            Ok(volume)
         }
         VolumeSetup::Image { mounts } => {
             make_dir(&own, 0o755)?;
             mount::layers(&own, mounts).map_err(Error::file("cannot mount an image on", &own))?;
-            Ok(ours(own, true))
+            Ok(mounted(own, true))
         }
         VolumeSetup::Existing { path, read_only } => {
             host_path::require_disk(path)?;
             // It may be a link to another disk, which fsGroup would not follow.
-            let Ok(path) = &path.canonicalize() else {
+            let Ok(path) = path.canonicalize() else {
                 let message = PATH_MISSING.format([&path.display()]);
                 return Err(Error::Source(message));
             };
-            // This marker directory records that fsGroup was applied; later mode changes by the
-            // workload are preserved.
-            if !disk::exists(&own)? {
-                if !read_only {
-                    fs_group.take_over(path)?;
-                }
-                make_dir(&own, 0o750)?;
-            }
-            Ok(MountedVolume {
-                path: path.clone(),
-                read_only: *read_only,
-                is_block: false,
-            })
+            let volume = mounted(path, *read_only);
+            let source = volume.path.to_string_lossy().into_owned();
+            // Once for each Pod: later mode changes by the workload are preserved.
+            users::join(dirs, (LOCAL, name), &source, |is_shared| {
+                fs_group.apply(name, &volume, is_shared, warnings)
+            })?;
+            Ok(volume)
         }
     }
 }
@@ -281,12 +342,39 @@ pub struct FsGroup {
 }
 
 impl FsGroup {
-    fn take_over(self, path: &Path) -> Result<(), Error> {
-        match self.gid {
-            Some(gid) if self.trusts_root && owner::is_set(path, gid) => Ok(()),
-            gid => owner::set(path, gid, false),
+    /// Gives a volume to the group, unless another Pod uses it: that would change the files of a running app.
+    fn apply(
+        self,
+        name: &str,
+        volume: &MountedVolume,
+        is_shared: bool,
+        warnings: &mut Vec<Warning>,
+    ) -> Result<(), Error> {
+        let Some(gid) = self.gid else {
+            return Ok(());
+        };
+        if is_shared {
+            let current = disk::metadata(&volume.path)?.map(|root| root.gid());
+            if let Some(current) = current.filter(|current| *current != gid) {
+                let message = format!(
+                    "Volume {name:?} keeps its group {current}: fsGroup {gid} is applied only if no other Pod \
+                     uses the volume when this one starts"
+                );
+                let reason = "AlreadyMountedVolume";
+                warnings.push(Warning { reason, message });
+            }
+            return Ok(());
         }
+        if volume.read_only || self.trusts_root && owner::is_set(&volume.path, gid) {
+            return Ok(());
+        }
+        owner::set(&volume.path, Some(gid), false)
     }
+}
+
+/// Has `fsGroup` applied to a published volume again, after its content was made anew. Blocking.
+pub(crate) fn forget_fs_group(dirs: &PodDirs, name: &str) -> Result<(), Error> {
+    remove(&dirs.volume(LOCAL, name))
 }
 
 /// Creates an emptyDir directory atomically with its group; later content is never chowned.
@@ -309,11 +397,11 @@ pub fn of_images(dirs: &PodDirs) -> Result<Vec<String>, disk::Error> {
     Ok(paths.iter().filter_map(name).collect())
 }
 
-fn ours(path: PathBuf, read_only: bool) -> MountedVolume {
+fn mounted(path: PathBuf, read_only: bool) -> MountedVolume {
     MountedVolume {
         path,
         read_only,
-        is_block: false,
+        ..MountedVolume::default()
     }
 }
 

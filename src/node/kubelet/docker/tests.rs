@@ -84,7 +84,7 @@ impl Scratch {
         let volume = MountedVolume {
             path: self.path("volume"),
             read_only,
-            is_block: false,
+            ..MountedVolume::default()
         };
 
         let container = &pod::spec(&pod).containers[0];

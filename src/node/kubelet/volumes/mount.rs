@@ -14,6 +14,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub fn is_mount_point(path: &Path) -> io::Result<bool> {
     Ok(mountinfo::read()?.iter().any(|row| row.mount_point == path))
@@ -45,9 +46,37 @@ pub fn tmpfs(path: &Path, limit: Option<i64>, group: Option<u32>) -> io::Result<
     if let Some(limit) = limit.filter(|limit| *limit > 0) {
         options.push_str(&format!(",size={limit}"));
     }
-    let options = CString::new(options).unwrap_or_default();
-    mount("tmpfs", path, "tmpfs", MountFlags::empty(), Some(&*options))?;
+
+    // `noswap` keeps Secrets off the disk. Kernels before 6.4 refuse it, each time with a line in their log.
+    static HAS_NOSWAP: AtomicBool = AtomicBool::new(true);
+    if HAS_NOSWAP.load(Ordering::Relaxed)
+        && mount_new("tmpfs", path, format!("{options},noswap")).is_ok()
+    {
+        return Ok(());
+    }
+    mount_new("tmpfs", path, options)?;
+    HAS_NOSWAP.store(false, Ordering::Relaxed);
     Ok(())
+}
+
+/// Mounts a hugetlbfs, unless `path` is already a mount point. Its root belongs to `group`.
+pub fn hugetlbfs(path: &Path, page_size: i64, group: Option<u32>) -> io::Result<()> {
+    if is_local_mount_point(path)? {
+        return Ok(());
+    }
+    let options = format!("pagesize={page_size},mode=777,gid={}", group.unwrap_or(0));
+    mount_new("hugetlbfs", path, options)
+}
+
+fn mount_new(fs_type: &str, path: &Path, options: String) -> io::Result<()> {
+    let options = CString::new(options).unwrap_or_default();
+    Ok(mount(
+        fs_type,
+        path,
+        fs_type,
+        MountFlags::empty(),
+        Some(&*options),
+    )?)
 }
 
 /// Performs containerd's mounts for an image read-only, unless `path` is already a mount point.

@@ -1,26 +1,27 @@
 //! Resolves a volume's source to a [`VolumeSetup`].
 
 use super::certificate::PodCertificates;
+use super::claim::{self, ClaimTerms};
 use super::helper::{HelperMount, MountSource};
 use super::payload::{self, File, KeySelection, Payload};
 use super::token::Tokens;
-use super::{Error, FsGroup, VolumeSetup, trust_bundle};
+use super::{Error, FsGroup, VolumeSetup, Warning, trust_bundle};
+use crate::cgroup;
 use crate::env::Objects;
 use crate::fields::DownwardApiValues;
 use crate::images::volumes::ImageVolumes;
 use crate::plugins::csi::volume::CsiVolume;
 use crate::pod;
-use crate::qos::amount;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::{
-    EmptyDirVolumeSource, HostPathVolumeSource, NFSVolumeSource, PersistentVolume,
-    PersistentVolumeClaim, PersistentVolumeSpec, Pod, ProjectedVolumeSource, Volume,
-    VolumeProjection,
+    EmptyDirVolumeSource, HostPathVolumeSource, NFSVolumeSource, Pod, ProjectedVolumeSource,
+    Volume, VolumeProjection,
 };
+use sampan_api::quantity::Quantity;
 use sampan_client::Client;
 use sampan_reasons::kubelet::TOKEN_FAILED;
-use std::os::unix::fs::FileTypeExt;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -42,6 +43,9 @@ pub struct ResolvedVolumes {
     pub work: Vec<(String, VolumeSetup)>,
     /// Volumes that cannot be set up, and why.
     pub failed: Vec<(String, String)>,
+    /// For the volumes that are claims.
+    pub terms: HashMap<String, ClaimTerms>,
+    pub warnings: Vec<Warning>,
     /// When a token has to be renewed.
     pub renew_at: Option<Timestamp>,
 }
@@ -56,7 +60,7 @@ pub async fn resolve_all(sources: &VolumeSources<'_>, tokens: &mut Tokens) -> Re
             result.failed.push((name, why));
             continue;
         }
-        let resolved = resolve(sources, volume, tokens, &mut result.renew_at).await;
+        let resolved = resolve(sources, volume, tokens, &mut result).await;
         if let Ok(VolumeSetup::Files { payload: files, .. }) = &resolved {
             total += payload::size(files);
         }
@@ -72,10 +76,18 @@ async fn resolve(
     sources: &VolumeSources<'_>,
     volume: &Volume,
     tokens: &mut Tokens,
-    renew_at: &mut Option<Timestamp>,
+    result: &mut ResolvedVolumes,
 ) -> Result<VolumeSetup, Error> {
+    let name = &volume.name;
     if let Some(source) = &volume.empty_dir {
-        return Ok(empty_dir(sources.pod, source));
+        return Ok(empty_dir(sources.pod, source).unwrap_or_else(|| {
+            let message = format!(
+                "Volume {name:?} is on disk: its medium must be Memory, or HugePages of a size that the Pod requests"
+            );
+            let reason = "MediumIgnored";
+            result.warnings.push(Warning { reason, message });
+            VolumeSetup::EmptyDir { memory: None }
+        }));
     }
     if let Some(source) = &volume.host_path {
         return Ok(host_path(source, false));
@@ -96,19 +108,25 @@ async fn resolve(
         return Ok(VolumeSetup::Image { mounts });
     }
     if let Some(source) = &volume.projected {
-        return projected(sources, &volume.name, source, tokens, renew_at).await;
+        return projected(sources, name, source, tokens, &mut result.renew_at).await;
     }
     if let Some(claim) = pod::claim_name(sources.pod, volume) {
-        let read_only = volume
-            .persistent_volume_claim
-            .as_ref()
-            .and_then(|claim| claim.read_only);
-        return claimed(sources, &claim, read_only.unwrap_or(false)).await;
+        let (setup, terms) = Box::pin(claim::resolve(sources, volume, &claim)).await?;
+        if !terms.ignored_options.is_empty() {
+            let message = format!(
+                "Volume {name:?} is a path of the node, so these mountOptions have no effect: {}",
+                terms.ignored_options.join(", ")
+            );
+            let reason = "MountOptionIgnored";
+            result.warnings.push(Warning { reason, message });
+        }
+        result.terms.insert(name.clone(), terms);
+        return Ok(setup);
     }
     files(sources, volume)
 }
 
-fn host_path(source: &HostPathVolumeSource, read_only: bool) -> VolumeSetup {
+pub(super) fn host_path(source: &HostPathVolumeSource, read_only: bool) -> VolumeSetup {
     VolumeSetup::HostPath {
         path: PathBuf::from(&source.path),
         kind: source.type_.clone().unwrap_or_default(),
@@ -116,7 +134,7 @@ fn host_path(source: &HostPathVolumeSource, read_only: bool) -> VolumeSetup {
     }
 }
 
-fn nfs(source: &NFSVolumeSource, options: Vec<String>, read_only: bool) -> VolumeSetup {
+pub(super) fn nfs(source: &NFSVolumeSource, options: Vec<String>, read_only: bool) -> VolumeSetup {
     VolumeSetup::Helper(HelperMount {
         source: MountSource::Nfs {
             server: source.server.clone(),
@@ -172,30 +190,42 @@ fn shown(payload: Payload, in_memory: bool, plugin: &'static str) -> VolumeSetup
     }
 }
 
-fn empty_dir(pod: &Pod, source: &EmptyDirVolumeSource) -> VolumeSetup {
-    let medium = source.medium.as_deref().unwrap_or_default();
-    if medium != "Memory" {
-        return VolumeSetup::EmptyDir { memory: None };
+/// `None` if the Pod cannot have that medium.
+fn empty_dir(pod: &Pod, source: &EmptyDirVolumeSource) -> Option<VolumeSetup> {
+    match source.medium.as_deref().unwrap_or_default() {
+        "" => Some(VolumeSetup::EmptyDir { memory: None }),
+        "Memory" => {
+            let own = source.size_limit.as_ref().and_then(|size| bytes(&size.0));
+            let of_pod = cgroup::resources::limit(pod, "memory").map(Quantity::value);
+            let limit = own.into_iter().chain(of_pod).min();
+            Some(VolumeSetup::EmptyDir {
+                memory: Some(limit),
+            })
+        }
+        medium => huge_page_size(pod, medium).map(|page_size| VolumeSetup::HugePages { page_size }),
     }
-    let asked = source
-        .size_limit
-        .as_ref()
-        .and_then(|q| q.0.parse::<sampan_api::quantity::Quantity>().ok())
-        .map(|q| q.value())
-        .filter(|bytes| *bytes > 0);
-    let limits: Option<Vec<i64>> = pod::spec(pod)
-        .containers
-        .iter()
-        .map(|c| c.resources.as_ref().and_then(|r| r.limits.as_ref()))
-        .map(|limits| Some(amount(limits, "memory").value()).filter(|bytes| *bytes > 0))
+}
+
+fn bytes(quantity: &str) -> Option<i64> {
+    let bytes = quantity.parse::<Quantity>().ok()?.value();
+    (bytes > 0).then_some(bytes)
+}
+
+/// The size in `HugePages-SIZE` if the Pod requests it, and for `HugePages` the only size that the Pod requests.
+fn huge_page_size(pod: &Pod, medium: &str) -> Option<i64> {
+    let spec = pod::spec(pod);
+    let containers = pod::init_containers(pod).iter().chain(&spec.containers);
+    let requested: BTreeSet<i64> = containers
+        .flat_map(|container| &container.resources)
+        .chain(&spec.resources)
+        .flat_map(|resources| resources.requests.iter().flatten())
+        .filter_map(|(resource, _)| bytes(resource.strip_prefix("hugepages-")?))
         .collect();
-    let whole = limits.map(|limits| limits.iter().sum::<i64>());
-    VolumeSetup::EmptyDir {
-        memory: Some(match (asked, whole) {
-            (Some(asked), Some(whole)) => Some(asked.min(whole)),
-            (asked, whole) => asked.or(whole),
-        }),
+
+    if medium == "HugePages" {
+        return requested.first().copied().filter(|_| requested.len() == 1);
     }
+    bytes(medium.strip_prefix("HugePages-")?).filter(|size| requested.contains(size))
 }
 
 /// The user that all containers share, who is to own tokens.
@@ -316,87 +346,6 @@ fn projection_files(
     Err("this kind of projection is not supported on this node".to_owned())
 }
 
-/// The volume that a claim is bound to.
-async fn claimed(
-    sources: &VolumeSources<'_>,
-    claim: &str,
-    read_only: bool,
-) -> Result<VolumeSetup, Error> {
-    let namespace = pod::namespace(sources.pod);
-    let failed = |what: String| Error::Source(what);
-    let found: PersistentVolumeClaim = sources
-        .client
-        .get(Some(namespace), claim)
-        .await
-        .map_err(|e| failed(format!("error processing PVC {namespace}/{claim}: {e}")))?;
-    let spec = found.spec.clone().unwrap_or_default();
-    let phase = found
-        .status
-        .clone()
-        .and_then(|s| s.phase)
-        .unwrap_or_default();
-    let Some(volume) = spec.volume_name.filter(|_| phase == "Bound") else {
-        return Err(failed(format!(
-            "error processing PVC {namespace}/{claim}: PVC is not bound"
-        )));
-    };
-    // Before the volume is read: the file goes once all volumes are annotated.
-    let is_just_restored = match sources.recovery_file {
-        Some(file) => tokio::fs::try_exists(file).await.unwrap_or(true),
-        None => false,
-    };
-    let volume: PersistentVolume = sources
-        .client
-        .get(None, &volume)
-        .await
-        .map_err(|e| failed(format!("error processing PVC {namespace}/{claim}: {e}")))?;
-    let node = pod::spec(sources.pod).node_name.as_deref();
-    let refusal = super::hold::refusal(&volume, node.unwrap_or_default())
-        .or_else(|| super::hold::recovery_refusal(&volume, is_just_restored));
-    if let Some(refusal) = refusal {
-        return Err(failed(refusal));
-    }
-    let spec = volume.spec.unwrap_or_default();
-    match CsiVolume::persistent(&found, &spec, read_only) {
-        Some(volume) => Ok(VolumeSetup::Csi(Box::new(volume))),
-        None => persistent(spec, read_only).await,
-    }
-}
-
-async fn persistent(spec: PersistentVolumeSpec, read_only: bool) -> Result<VolumeSetup, Error> {
-    let options = spec.mount_options.unwrap_or_default();
-    let is_block = spec.volume_mode.as_deref() == Some("Block");
-    if let Some(local) = spec.local {
-        let path = PathBuf::from(local.path);
-        if is_block {
-            return Ok(VolumeSetup::Block { path, read_only });
-        }
-        let found = tokio::fs::metadata(&path).await;
-        if !found.is_ok_and(|found| found.file_type().is_block_device()) {
-            return Ok(VolumeSetup::Existing { path, read_only });
-        }
-        let fs_type = local
-            .fs_type
-            .filter(|name| !name.is_empty())
-            .unwrap_or_else(|| "ext4".to_owned());
-        let source = MountSource::Device { path, fs_type };
-        return Ok(VolumeSetup::Helper(HelperMount {
-            source,
-            options,
-            read_only,
-        }));
-    }
-    let problem = match (spec.host_path, spec.nfs) {
-        _ if is_block => "only local and csi volumes can have volumeMode Block on this node",
-        (Some(source), _) => return Ok(host_path(&source, read_only)),
-        (_, Some(source)) => return Ok(nfs(&source, options, read_only)),
-        _ => "only local, hostPath, nfs and csi volumes are supported on this node",
-    };
-    Err(Error::Source(format!(
-        "no volume plugin matched: {problem}"
-    )))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -414,8 +363,8 @@ mod tests {
             size_limit: limit
                 .map(|l| k8s_openapi::apimachinery::pkg::api::resource::Quantity(l.into())),
         };
-        let bytes = |work: VolumeSetup| match work {
-            VolumeSetup::EmptyDir { memory } => memory,
+        let bytes = |work: Option<VolumeSetup>| match work {
+            Some(VolumeSetup::EmptyDir { memory }) => memory,
             _ => None,
         };
         assert_eq!(bytes(empty_dir(&pod, &source(None))), Some(Some(64 << 20)));
@@ -425,6 +374,42 @@ mod tests {
         );
         let free = pod_of(json!({"containers": [{"name": "a"}]}));
         assert_eq!(bytes(empty_dir(&free, &source(None))), Some(None));
+
+        let limit = json!({"limits": {"memory": "64Mi"}});
+        let with_sidecar = pod_of(json!({"containers": [{"name": "a", "resources": limit}],
+            "initContainers": [{"name": "s", "restartPolicy": "Always", "resources": limit}]}));
+        assert_eq!(
+            bytes(empty_dir(&with_sidecar, &source(None))),
+            Some(Some(128 << 20))
+        );
+        let as_a_whole = pod_of(json!({"containers": [{"name": "a"}], "resources": limit}));
+        assert_eq!(
+            bytes(empty_dir(&as_a_whole, &source(None))),
+            Some(Some(64 << 20))
+        );
+    }
+
+    #[test]
+    fn huge_pages_have_a_size_that_the_pod_requests() {
+        let small = json!({"hugepages-2Mi": "4Mi"});
+        let both = json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"});
+        for (requests, medium, expected) in [
+            (&small, "HugePages", Some(2 << 20)),
+            (&small, "HugePages-2048Ki", Some(2 << 20)),
+            (&small, "HugePages-1Gi", None),
+            (&small, "memory", None),
+            (&both, "HugePages", None),
+            (&both, "HugePages-1Gi", Some(1 << 30)),
+            (&json!({}), "HugePages", None),
+        ] {
+            let pod =
+                pod_of(json!({"containers": [{"name": "a", "resources": {"requests": requests}}]}));
+            assert_eq!(
+                huge_page_size(&pod, medium),
+                expected,
+                "{requests} {medium}"
+            );
+        }
     }
 
     #[test]

@@ -161,32 +161,25 @@ impl JobContext {
             &mut tokens,
         )
         .await;
-        let group = resolve::fs_group(&self.pod);
+        let renew_at = resolved.renew_at;
+        let pod = Arc::clone(&self.pod);
         let dirs = self.dirs.clone();
-        let work = resolved.work;
-        let applied = self.disk.run(move || {
-            let (mut mounted, mut failed) = (MountedVolumes::new(), Vec::new());
-            for (name, work) in &work {
-                match volumes::apply(&dirs, name, work, group) {
-                    Ok(volume) => {
-                        mounted.insert(name.clone(), volume);
-                    }
-                    Err(error) => failed.push((name.clone(), error.to_string())),
-                }
-            }
-            (mounted, failed)
-        });
-        let (mounted, more) = self.warn_while_slow(applied).await.unwrap_or_default();
-        let failed: Vec<(String, String)> = resolved.failed.into_iter().chain(more).collect();
-        for (name, problem) in &failed {
+        let applied = self
+            .disk
+            .run(move || volumes::apply_all(&pod, &dirs, resolved));
+        let applied = self.warn_while_slow(applied).await.unwrap_or_default();
+        for warning in applied.warnings {
+            self.warn(warning.reason, warning.message);
+        }
+        for (name, problem) in &applied.failed {
             let message = MOUNT_FAILED.format([name, problem]);
             self.warn("FailedMount", message);
         }
         JobResult::Mounted(Box::new(MountOutcome {
-            volumes: mounted,
+            volumes: applied.mounted,
             tokens,
-            renew_at: resolved.renew_at,
-            is_complete: failed.is_empty(),
+            renew_at,
+            is_complete: applied.failed.is_empty(),
         }))
     }
 

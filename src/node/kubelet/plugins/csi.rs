@@ -14,7 +14,7 @@ use super::{KeyedLocks, PluginClient};
 use crate::dirs::{Dirs, PodDirs};
 use crate::pod;
 use crate::volumes::token::Tokens;
-use crate::volumes::{VolumeSetup, mount, resolve};
+use crate::volumes::{self, VolumeSetup, mount, resolve};
 use api::{VolumeAtPath, capability};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, SecretReference};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
@@ -142,7 +142,14 @@ impl CsiManager {
                 }
                 record
             }
-            None => self.publish(pod, &file, volume, tokens).await?,
+            None => {
+                if volume.claim.is_none() {
+                    // After a reboot, the driver makes an inline volume anew.
+                    volumes::forget_fs_group(dirs, &volume.name)
+                        .map_err(|error| error.to_string())?;
+                }
+                self.publish(pod, &file, volume, tokens).await?
+            }
         };
         if let Err(problem) = self.expand(pod, &record, volume).await {
             let message = format!(
@@ -438,27 +445,42 @@ impl CsiManager {
         for (file, record) in own {
             let _lock = self.locks.lock(&record.volume_handle).await;
             let driver = self.driver(&record.driver_name).await?;
-            let at = |path: &Path| VolumeAtPath {
-                volume_id: record.volume_handle.clone(),
-                path: self.public(Some(path)),
-            };
-            driver
-                .call::<()>("NodeUnpublishVolume", at(&record.target))
+            self.undo(&driver, "NodeUnpublishVolume", &record, &record.target)
                 .await?;
-            remove_mount_point(&self.dirs.resolve(&record.target))?;
             let is_shared = self
                 .records()
                 .iter()
                 .any(|(other, of)| *other != file && of.staging == record.staging);
             if let Some(staging) = record.staging.as_deref().filter(|_| !is_shared) {
-                driver.call::<()>("NodeUnstageVolume", at(staging)).await?;
-                remove_mount_point(&self.dirs.resolve(staging))?;
+                self.undo(&driver, "NodeUnstageVolume", &record, staging)
+                    .await?;
             }
             remove_mount_point(&file)?;
             self.records().remove(&file);
             self.nudge.notify_one();
         }
         Ok(())
+    }
+
+    /// Has the driver unmount `path`, and removes it.
+    async fn undo(
+        &self,
+        driver: &PluginClient,
+        method: &str,
+        record: &VolumeRecord,
+        path: &Path,
+    ) -> Result<(), String> {
+        let request = VolumeAtPath {
+            volume_id: record.volume_handle.clone(),
+            path: self.public(Some(path)),
+        };
+        match driver.try_call::<()>(method, request).await {
+            Err(status) if !record.has_nothing_to_undo(status.code()) => {
+                Err(super::describe_failure(method, &status))
+            }
+            // This fails if something is mounted after all.
+            _ => remove_mount_point(&self.dirs.resolve(path)),
+        }
     }
 }
 

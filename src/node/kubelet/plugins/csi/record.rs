@@ -9,6 +9,7 @@ use crate::plugins::PLUGINS;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use tonic::Code;
 
 const PLUGIN: &str = "kubernetes.io~csi";
 const FILE: &str = "vol_data.json";
@@ -69,6 +70,11 @@ impl VolumeRecord {
         )
     }
 
+    /// Whether a driver's error at teardown means that it has never known the volume, as one with a wrong handle.
+    pub fn has_nothing_to_undo(&self, error: Code) -> bool {
+        !self.is_published && matches!(error, Code::NotFound | Code::InvalidArgument)
+    }
+
     pub fn save(&self, path: &Path) -> Result<(), disk::Error> {
         let json = serde_json::to_vec(self)
             .map_err(|error| disk::Error::unwritable(path, error.into()))?;
@@ -95,4 +101,18 @@ fn or_warn<T>(read: Result<Option<T>, disk::Error>) -> Option<T> {
         tracing::warn!(%error, "a CSI volume may be unknown, and its driver not told when its Pod ends");
         None
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_volume_that_was_never_published_may_be_unknown_to_its_driver() {
+        let mut record = VolumeRecord::new("uid", &CsiVolume::default(), true);
+        assert!(record.has_nothing_to_undo(Code::NotFound));
+        assert!(!record.has_nothing_to_undo(Code::Aborted));
+        record.is_published = true;
+        assert!(!record.has_nothing_to_undo(Code::NotFound));
+    }
 }

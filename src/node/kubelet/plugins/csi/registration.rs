@@ -72,6 +72,27 @@ fn topology(driver: &Driver) -> impl Iterator<Item = (&String, &String)> {
         .flat_map(|topology| &topology.segments)
 }
 
+/// The topology labels that the Node lacks, and a message for each that it has with another value. Such a label stays,
+/// because Pods and volumes may be placed by it.
+fn new_labels<'a>(
+    node: &Node,
+    reported: impl Iterator<Item = (&'a String, &'a String)>,
+) -> (BTreeMap<&'a String, &'a String>, Vec<String>) {
+    let mut labels = BTreeMap::new();
+    let mut conflicts = Vec::new();
+    for (key, value) in reported {
+        match node.metadata.labels.as_ref().and_then(|all| all.get(key)) {
+            None => drop(labels.insert(key, value)),
+            Some(current) if current != value => conflicts.push(format!(
+                "A CSI driver reports {key}={value}, but the node keeps its label {key}={current}; \
+                 to change that, remove the label and restart the driver"
+            )),
+            Some(_) => {}
+        }
+    }
+    (labels, conflicts)
+}
+
 async fn publish(csi: &CsiManager, drivers: &BTreeMap<&str, &Driver>) -> Result<(), Error> {
     let (client, name) = (&csi.client, &csi.node_name);
     let exists = client.get_opt::<CSINode>(None, name).await?.is_some();
@@ -82,10 +103,12 @@ async fn publish(csi: &CsiManager, drivers: &BTreeMap<&str, &Driver>) -> Result<
         .iter()
         .map(|(name, driver)| (name, &driver.info.node_id))
         .collect();
-    let labels: BTreeMap<_, _> = drivers
-        .values()
-        .flat_map(|driver| topology(driver))
-        .collect();
+    let node: Node = client.get(None, name).await?;
+    let reported = drivers.values().flat_map(|driver| topology(driver));
+    let (labels, conflicts) = new_labels(&node, reported);
+    for conflict in conflicts {
+        csi.recorder.warning(&node, "TopologyConflict", conflict);
+    }
     let metadata = json!({"metadata": {"labels": labels, "annotations": {
         "csi.volume.kubernetes.io/nodeid": json!(ids).to_string(),
         "volumes.kubernetes.io/controller-managed-attach-detach": "true",
@@ -111,4 +134,25 @@ async fn publish(csi: &CsiManager, drivers: &BTreeMap<&str, &Driver>) -> Result<
     let wanted: CSINode =
         serde_json::from_value(wanted).map_err(|error| Error::Malformed(error.to_string()))?;
     client.create(&wanted).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_driver_replaces_no_label_of_the_node() {
+        let labels = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
+            let pairs = pairs.iter();
+            pairs
+                .map(|&(key, value)| (key.into(), value.into()))
+                .collect()
+        };
+        let mut node = Node::default();
+        node.metadata.labels = Some(labels(&[("zone", "home"), ("host", "pi")]));
+        let reported = labels(&[("zone", "a"), ("host", "pi"), ("rack", "1")]);
+        let (added, conflicts) = new_labels(&node, reported.iter());
+        assert_eq!(Vec::from_iter(added.into_keys()), ["rack"]);
+        assert!(matches!(&conflicts[..], [only] if only.contains("zone=home")));
+    }
 }

@@ -5,6 +5,8 @@
 
 use super::{Error, mount};
 use crate::runtime::binaries;
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use sampan_util::task;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -36,9 +38,9 @@ impl HelperMount {
         PLUGINS[usize::from(matches!(self.source, MountSource::Device { .. }))]
     }
 
-    fn options(&self) -> String {
+    fn options(&self, read_only: bool) -> String {
         let mut options = self.options.clone();
-        if self.read_only {
+        if read_only {
             options.push("ro".to_owned());
         }
         if options.is_empty() {
@@ -54,7 +56,7 @@ impl HelperMount {
             return Ok(());
         }
         super::make_dir(target, 0o750)?;
-        let (options, target) = (self.options(), target.as_os_str());
+        let (options, target) = (self.options(self.read_only), target.as_os_str());
         match &self.source {
             MountSource::Nfs { server, path } => {
                 let export = nfs_export(server, path)?;
@@ -75,20 +77,32 @@ impl HelperMount {
                         .await
                         .map_err(|error| Error::Source(error.to_string()))??;
                 }
-                let arguments = [
-                    "-t".as_ref(),
-                    fs_type.as_ref(),
-                    "-o".as_ref(),
-                    options.as_ref(),
-                    path.as_os_str(),
-                    target,
-                ];
-                Program::find(programs, "mount", "mount")?
-                    .succeed(&arguments, TIMEOUT)
-                    .await
+                let program = Program::find(programs, "mount", "mount")?;
+                let mount = async |options: String| {
+                    let arguments = [
+                        "-t".as_ref(),
+                        fs_type.as_ref(),
+                        "-o".as_ref(),
+                        options.as_ref(),
+                        path.as_os_str(),
+                        target,
+                    ];
+                    program.succeed(&arguments, TIMEOUT).await
+                };
+                match mount(options).await {
+                    // The kernel refuses this while another Pod writes. The containers still get it read-only.
+                    Err(_) if self.read_only && is_in_use(path) => mount(self.options(false)).await,
+                    result => result,
+                }
             }
         }
     }
+}
+
+/// A block device that is mounted cannot be opened exclusively.
+fn is_in_use(device: &Path) -> bool {
+    let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
+    rustix::fs::open(device, flags, Mode::empty()).is_err_and(|error| error == Errno::BUSY)
 }
 
 /// `server:/path`. The server is a Pod author's text, and must not become an option of the helper.

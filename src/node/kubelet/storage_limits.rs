@@ -80,8 +80,10 @@ fn limits(pod: &Pod) -> impl Iterator<Item = (&str, Quantity)> {
     long_running(pod).filter_map(|c| Some((c.name.as_str(), limit_of(c)?)))
 }
 
+/// A critical Pod is never evicted; a static one would not come back.
 fn has_limits(pod: &Pod) -> bool {
-    empty_dirs(pod).any(|(_, limit)| limit.is_some()) || limits(pod).next().is_some()
+    let has_any = empty_dirs(pod).any(|(_, limit)| limit.is_some()) || limits(pod).next().is_some();
+    has_any && !pod::is_critical(pod)
 }
 
 fn exceeds(used: u64, limit: Quantity) -> bool {
@@ -196,5 +198,14 @@ mod tests {
                 .unwrap()
                 .starts_with("Container a")
         );
+    }
+
+    #[test]
+    fn a_critical_pod_is_exempt() {
+        let volumes = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Ki"}}]);
+        for (priority, expected) in [(0, true), (2_000_000_000, false)] {
+            let pod = pod_of(json!({"containers": [], "volumes": volumes, "priority": priority}));
+            assert_eq!(has_limits(&pod), expected);
+        }
     }
 }

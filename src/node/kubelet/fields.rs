@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{
     Container, ObjectFieldSelector, Pod, ResourceFieldSelector, ResourceRequirements,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use sampan_api::field::go_quote;
 use sampan_api::quantity::Quantity;
 use std::collections::BTreeMap;
 
@@ -43,7 +44,7 @@ pub fn field(
         "metadata.uid" => pod::uid(pod).to_owned(),
         "metadata.annotations" => format_map(metadata.annotations.as_ref()),
         "metadata.labels" => format_map(metadata.labels.as_ref()),
-        "spec.nodeName" => spec.node_name.clone().unwrap_or_default(),
+        "spec.nodeName" | "spec.host" => spec.node_name.clone().unwrap_or_default(),
         "spec.serviceAccountName" => spec.service_account_name.clone().unwrap_or_default(),
         "status.hostIP" => first(&around.host_ips),
         "status.hostIPs" => around.host_ips.join(","),
@@ -62,7 +63,7 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     let lines = map
         .into_iter()
         .flatten()
-        .map(|(key, value)| format!("{key}={value:?}"));
+        .map(|(key, value)| format!("{key}={}", go_quote(value)));
     lines.collect::<Vec<_>>().join("\n")
 }
 
@@ -111,7 +112,9 @@ fn limit(
         .resources
         .as_ref()
         .and_then(|r| r.limits.as_ref());
-    let lists = [resources.limits.as_ref(), shared, Some(&around.allocatable)];
+    // A container without a limit for huge pages has none of them.
+    let of_node = (!resource.starts_with("hugepages-")).then_some(&around.allocatable);
+    let lists = [resources.limits.as_ref(), shared, of_node];
     let mut limits = lists.into_iter().map(|list| amount(list, resource));
     limits
         .find(|limit| !limit.is_zero())
@@ -163,6 +166,13 @@ mod tests {
         assert_eq!(read(&pod, "metadata.labels['none']").unwrap(), "");
         assert_eq!(read(&pod, "status.podIPs").unwrap(), "10.0.0.1,fd00::1");
         assert!(read(&pod, "spec.unknown").is_err());
+        assert_eq!(read(&pod, "spec.host"), read(&pod, "spec.nodeName"));
+
+        pod.metadata.annotations = Some([("a".into(), "e\u{301}\u{1b}".into())].into());
+        assert_eq!(
+            read(&pod, "metadata.annotations").unwrap(),
+            "a=\"e\u{301}\\x1b\""
+        );
     }
 
     #[test]

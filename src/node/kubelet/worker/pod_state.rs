@@ -136,7 +136,12 @@ impl WorkerState {
     fn store_pod(&mut self, pod: Arc<Pod>) {
         let metadata = |pod: &Pod| {
             let metadata = &pod.metadata;
-            (metadata.labels.clone(), metadata.annotations.clone())
+            let resources = pod::containers(pod).map(|(_, container)| container.resources.clone());
+            (
+                metadata.labels.clone(),
+                metadata.annotations.clone(),
+                Vec::from_iter(resources),
+            )
         };
         let shows_itself = pod::spec(&pod).volumes.iter().flatten().any(|v| {
             v.downward_api.is_some()
@@ -404,5 +409,20 @@ mod tests {
         );
         memory.record_stop_result("a", true);
         assert_eq!(memory.end_failures_of("a"), 0);
+    }
+
+    #[test]
+    fn a_resize_updates_the_downward_api_volumes() {
+        let with_limit = |memory: &str| {
+            let container = json!({"name": "main", "resources": {"limits": {"memory": memory}}});
+            let volumes = json!([{"name": "v", "downwardAPI": {}}]);
+            Arc::new(pod_of(
+                json!({"containers": [container], "volumes": volumes}),
+            ))
+        };
+        let mut memory = WorkerState::new(with_limit("1Gi"), false);
+        memory.volumes.phase = crate::plan::VolumePhase::Mounted;
+        memory.accept_pod(with_limit("2Gi"));
+        assert_eq!(memory.volumes.phase, crate::plan::VolumePhase::Stale);
     }
 }

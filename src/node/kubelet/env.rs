@@ -210,7 +210,7 @@ fn service_variables(sources: &EnvSources<'_>) -> Vec<(String, String)> {
         .filter(|service| {
             let own = service.metadata.namespace.as_deref().unwrap_or_default();
             let is_api = own == "default" && service.metadata.name.as_deref() == Some("kubernetes");
-            is_api || (own == namespace && wants_links)
+            has_cluster_ip(service) && (is_api || (own == namespace && wants_links))
         })
         .collect();
     visible.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
@@ -229,13 +229,21 @@ fn service_variables(sources: &EnvSources<'_>) -> Vec<(String, String)> {
         .collect()
 }
 
+fn has_cluster_ip(service: &Service) -> bool {
+    let ip = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.cluster_ip.as_deref());
+    !matches!(ip, None | Some("" | "None"))
+}
+
 fn links_of(service: &Service) -> Vec<(String, String)> {
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
     let ip = spec.cluster_ip.as_deref().unwrap_or_default();
     let ports = spec.ports.as_deref().unwrap_or_default();
-    let Some(first) = ports.first().filter(|_| !ip.is_empty() && ip != "None") else {
+    let Some(first) = ports.first() else {
         return Vec::new();
     };
     let upper = |text: &str| text.replace('-', "_").to_uppercase();
@@ -393,5 +401,25 @@ mod tests {
         let source = json!({"prefix": "p".repeat(4 << 20), "configMapRef": {"name": "cm"}});
         let container = json!({"name": "c", "envFrom": [source]});
         assert!(build(container, json!([])).is_err());
+    }
+
+    #[test]
+    fn a_service_without_an_address_does_not_hide_the_api() {
+        let mut pod = pod_of(json!({"containers": [{"name": "a"}]}));
+        pod.metadata.namespace = Some("shop".to_owned());
+        let services = [("default", "10.43.0.1"), ("shop", "None")].map(|(namespace, ip)| {
+            let service = json!({"metadata": {"name": "kubernetes", "namespace": namespace},
+                "spec": {"clusterIP": ip, "ports": [{"port": 443}]}});
+            Arc::new(serde_json::from_value(service).unwrap())
+        });
+        let sources = EnvSources {
+            pod: &pod,
+            container: &pod::spec(&pod).containers[0],
+            objects: &NoObjects,
+            services: &services,
+            downward_api: &DownwardApiValues::default(),
+        };
+        let found = environment(&sources).unwrap();
+        assert_eq!(found.get("KUBERNETES_SERVICE_HOST"), Some("10.43.0.1"));
     }
 }

@@ -13,7 +13,7 @@ const BEHIND_SYSTEMD: &str = "/run/systemd/resolve/resolv.conf";
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCHES: usize = 32;
 const MAX_SEARCH_CHARS: usize = 2048;
-const MAX_DOMAIN_CHARS: usize = 255;
+const MAX_DOMAIN_CHARS: usize = 253;
 
 /// The cluster's DNS servers and domain.
 #[derive(Debug, Clone, Default)]
@@ -83,7 +83,14 @@ pub fn for_pod(pod: &Pod, names: &ClusterDnsConfig, host: Resolv) -> (Resolv, Ve
     if let Some(config) = &spec.dns_config {
         merge(&mut result, config);
     }
-    fit_limits(result)
+
+    let (result, mut warnings) = fit_limits(result);
+    if is_cluster && names.cluster_dns.is_empty() {
+        warnings.push(format!(
+            "This node has no cluster DNS address, so the dnsPolicy Default is used in place of {policy}"
+        ));
+    }
+    (result, warnings)
 }
 
 fn behind_systemd() -> Resolv {
@@ -120,7 +127,9 @@ fn push_new(list: &mut Vec<String>, value: String) {
 }
 
 fn merge(result: &mut Resolv, config: &PodDNSConfig) {
-    for server in config.nameservers.iter().flatten() {
+    // The host's file may repeat a server, which would use up one of the three places.
+    let inherited = std::mem::take(&mut result.servers);
+    for server in inherited.iter().chain(config.nameservers.iter().flatten()) {
         push_new(&mut result.servers, server.clone());
     }
     for search in config.searches.iter().flatten() {
@@ -261,5 +270,14 @@ mod tests {
             "nameservers": ["1.1.1.1", "2.2.2.2", "3.3.3.3"], "options": [{"name": "ndots", "value": "1"}]}}));
         assert_eq!(merged.servers, ["10.43.0.10", "1.1.1.1", "2.2.2.2"]);
         assert_eq!(merged.options, ["ndots:1"]);
+    }
+
+    #[test]
+    fn without_cluster_dns_the_pod_is_warned_and_gets_the_nodes_servers_once() {
+        let host = parse(&"nameserver 192.0.2.1\n".repeat(3));
+        let pod = pod_of(json!({"containers": [], "dnsConfig": {"nameservers": ["192.0.2.2"]}}));
+        let (found, warnings) = for_pod(&pod, &ClusterDnsConfig::default(), host);
+        assert_eq!(found.servers, ["192.0.2.1", "192.0.2.2"]);
+        assert!(matches!(&warnings[..], [only] if only.contains("no cluster DNS")));
     }
 }

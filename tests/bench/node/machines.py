@@ -30,6 +30,7 @@ PEERS = ["kine", "kube-apiserver", "kube-controller-manager", "kube-scheduler", 
 # Which part of a system a program is, by its name. All others, such as Sampan and dockerd, are its "daemons".
 PART_OF = {"containerd": "containerd", "containerd-shim-runc-v2": "shims", "conmon": "shims", "pause": "pause", "busybox": "pause",
            "docker-proxy": "proxies"}
+SERVING = "--tls-cert-file=tls.crt --tls-private-key-file=tls.key --profiling=false"
 HTTPD = "/busybox httpd -f -h /etc -p 8080"
 # A kubelet writes these, and no namespace covers them. It finds plain files that already have its values.
 KERNEL = {"vm/overcommit_memory": 1, "vm/panic_on_oom": 0, "kernel/panic": 10, "kernel/panic_on_oops": 1,
@@ -48,14 +49,14 @@ def checked(result):
     return result
 
 
-def until(test):
+def until(test, pause=0.05):
     while True:
         try:
             if test():
                 return
         except (OSError, KeyError, http.client.HTTPException):
             pass
-        time.sleep(0.05)
+        time.sleep(pause)
 
 
 def tar(files):
@@ -100,9 +101,11 @@ def prepare(work):
 
 class Machine:
     libraries = []  # directories of shared libraries that are not installed
+    arguments = {}  # further arguments of a daemon, by its program's name
 
     def __init__(self, work):
         self.work, self.disk, self.holder, self.connection = work, work / self.name, None, None
+        self.commands = {}  # the last command line of each daemon, by its program's name
         self.lan = os.open("/proc/self/ns/net", os.O_RDONLY)
         own = (line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().split())
         self.groups = {kind: Path(f"/sys/fs/cgroup/{kind.removeprefix('name=')}{path}/{work.name}") for _, kind, path in own if kind}
@@ -163,7 +166,17 @@ class Machine:
 
     def daemon(self, command):
         words = command.split()
-        self.run(f"{' '.join(words)} >>/var/log/{Path(words[0]).name}.log 2>&1 &")
+        name = Path(words[0]).name
+        self.commands[name] = command
+        self.run(f"{' '.join(words)} {self.arguments.get(name, '')} >>/var/log/{name}.log 2>&1 &")
+
+    def kill(self, *names):
+        """Kills the daemons with these names, and returns when they have ended."""
+        pids = [pid for pid, (_, name) in self.processes().items() if name in names]
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        until(lambda: self.pids().isdisjoint(pids))
 
     def api(self, method, path, body=None):
         if self.connection and select.select([self.connection.sock], [], [], 0)[0]:
@@ -264,22 +277,26 @@ class Upstream(Machine):
         until(lambda: os.stat(f"/proc/{self.init}/root/run/kine.sock"))
         return "unix:///run/kine.sock"
 
-    def start(self, first):
-        serving = "--tls-cert-file=tls.crt --tls-private-key-file=tls.key --profiling=false"
-        self.daemon("containerd --config containerd.toml")
-        store = self.start_store()
-        self.daemon(f"""kube-apiserver {serving} --etcd-servers={store} --allow-privileged --advertise-address={NODE} --anonymous-auth=false
+    def start_api(self, store):
+        self.daemon(f"""kube-apiserver {SERVING} --etcd-servers={store} --allow-privileged --advertise-address={NODE} --anonymous-auth=false
             --token-auth-file={self.work}/tokens.csv --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction
             --service-cluster-ip-range=10.43.0.0/16 --service-account-issuer=https://kubernetes.default.svc.cluster.local
             --service-account-key-file=service.key --service-account-signing-key-file=service.key""")
+
+    def start_controllers(self):
+        until(lambda: self.api("GET", "/readyz"))
+        self.daemon(f"""kube-controller-manager {SERVING} --kubeconfig=kube-controller-manager.conf --leader-elect=false
+            --use-service-account-credentials --service-account-private-key-file=service.key --root-ca-file=tls.crt
+            --allocate-node-cidrs --cluster-cidr=10.42.0.0/16 --controllers=*,-service,-route,-cloud-node-lifecycle""")
+        self.daemon(f"kube-scheduler {SERVING} --kubeconfig=kube-scheduler.conf --leader-elect=false")
+
+    def start(self, first):
+        self.daemon("containerd --config containerd.toml")
+        self.start_api(self.start_store())
         until(lambda: os.stat(f"/proc/{self.init}/root/run/containerd/containerd.sock"))
         for archive in ("pause", "web") if first else ():
             self.run(f"ctr -n k8s.io images import {self.work}/{archive}.tar")
-        until(lambda: self.api("GET", "/readyz"))
-        self.daemon(f"""kube-controller-manager {serving} --kubeconfig=kube-controller-manager.conf --leader-elect=false
-            --use-service-account-credentials --service-account-private-key-file=service.key --root-ca-file=tls.crt
-            --allocate-node-cidrs --cluster-cidr=10.42.0.0/16 --controllers=*,-service,-route,-cloud-node-lifecycle""")
-        self.daemon(f"kube-scheduler {serving} --kubeconfig=kube-scheduler.conf --leader-elect=false")
+        self.start_controllers()
         self.daemon(f"kubelet --config=kubelet.json --kubeconfig=kubelet.conf --node-ip={NODE}")
         self.daemon("""kube-proxy --kubeconfig=kube-proxy.conf --proxy-mode=iptables --cluster-cidr=10.42.0.0/16
             --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0s --conntrack-tcp-timeout-close-wait=0s""")

@@ -1,0 +1,28 @@
+"""The differences that fail no twin. Each entry is a reason, and a pattern for the line "SIDE SUBJECT: FACT".
+
+A fault is mended, and never listed here. The reference names each deliberate difference.
+"""
+import re
+
+DELIBERATE = {
+    "No kubelet of ours reads this annotation":
+        r"upstream Node/\S+: metadata.annotations.node.alpha.kubernetes.io/ttl=",
+    "A Pod on a silent node says why it is not ready":
+        r"\w+ Pod/[^:]+: status.conditions.Ready=False( NodeNotReady)?$",
+    "While Pods hold up a Namespace's deletion, upstream reports that nothing remains":
+        r"\w+ Namespace/\S+: status.conditions.Namespace(Content|Finalizers)Remaining=",
+}
+
+# The twins run upstream's 1.34, and we serve 1.37.
+NEWER = {
+    "A claim has the condition Unused":
+        r"Sampan PersistentVolumeClaim/\S+: status.conditions.Unused=",
+    "A StatefulSet has maxUnavailable, which defaults to 1":
+        r"Sampan StatefulSet/\S+: spec.updateStrategy.rollingUpdate.maxUnavailable=1$",
+    "Suspending a Job clears its start time":
+        r"upstream Job/\S+ suspended: status.startTime=",
+}
+
+
+def is_kept(line: str) -> bool:
+    return any(re.match(pattern, " ".join(line.split())) for pattern in (DELIBERATE | NEWER).values())

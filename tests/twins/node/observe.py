@@ -1,0 +1,91 @@
+"""Reads what a Pod's apps and clients can see. It looks through /proc, because an exec in each container costs more."""
+import os
+import re
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from client import Json
+from machines import Machine, proc
+from node.pods import MARKER
+
+PROCESS_FIELDS = ("Umask", "Uid", "Gid", "Groups", "CapEff", "CapBnd", "NoNewPrivs", "Seccomp")
+VISIBLE_PATHS = ("v", "var/run/secrets", "etc/hosts", "etc/hostname", "etc/resolv.conf", "dev/termination-log")
+MOUNT_FLAGS = {"ro", "rw", "noexec", "nosuid", "nodev"}
+# Each system has its own content in these.
+CREDENTIALS = ("token", "ca.crt")
+
+
+def container_processes(machine: Machine) -> dict[str, int]:
+    """The first process of each running container, by NAMESPACE/POD/CONTAINER."""
+    found = {}
+    for pid in machine.pids():
+        marker = re.search(f"(?:^|\0){MARKER}=([^\0]*)", proc(pid, "environ"))
+        if marker and re.search(r"^NSpid:.*\t1$", proc(pid, "status"), re.M):
+            found[marker[1]] = pid
+    return found
+
+
+def container_statuses(pod: Json) -> list[Json]:
+    return [*pod["status"].get("initContainerStatuses", []), *pod["status"].get("containerStatuses", [])]
+
+
+def status_facts(pod: Json) -> Iterator[str]:
+    name = pod["metadata"]["name"]
+    status = pod["status"]
+    for key in "phase", "reason", "qosClass":
+        yield f"Pod/{name}: {key}={status.get(key)}"
+    yield f"Pod/{name}: terminating={'deletionTimestamp' in pod['metadata']}"
+    for entry in status.get("conditions", []):
+        yield f"Pod/{name}: {entry['type']}={entry['status']} {entry.get('reason', '')}"
+
+    for entry in container_statuses(pod):
+        subject = f"Container/{name}/{entry['name']}"
+        for key in "ready", "started", "restartCount":
+            yield f"{subject}: {key}={entry.get(key)}"
+        for key in "state", "lastState":
+            for kind, state in entry.get(key, {}).items():
+                yield f"{subject}: {key}={kind} {state.get('reason', '')} {state.get('exitCode', '')}"
+
+
+def note_facts(notes: Path) -> Iterator[str]:
+    for path in [*notes.glob("*/*.notes"), *notes.glob("*/*.hooks")]:
+        yield f"Container/{path.parent.name}/{path.stem}: {path.suffix[1:]}={', '.join(path.read_text().splitlines())}"
+
+
+def process_facts(pid: int) -> Iterator[str]:
+    for line in proc(pid, "status").splitlines():
+        key, _, value = line.partition(":")
+        if key in PROCESS_FIELDS:
+            yield f"{key}={' '.join(value.split())}"
+    yield from (f"env={variable}" for variable in proc(pid, "environ").split("\0") if variable)
+
+    for line in proc(pid, "mounts").splitlines():
+        _, path, kind, options, *_ = line.split()
+        if path == "/" or path[1:].startswith(VISIBLE_PATHS):
+            yield f"mount={path} {kind} {','.join(sorted(MOUNT_FLAGS.intersection(options.split(','))))}"
+    for path in VISIBLE_PATHS:
+        yield from file_facts(Path(f"/proc/{pid}/root"), path)
+
+
+def file_facts(root: Path, path: str) -> Iterator[str]:
+    """The mode, owner and content of a file, or of everything in a directory. Links are followed, as by an app."""
+    try:
+        status = (root / path).stat()
+        owner = f"/{path} {stat.filemode(status.st_mode)} {status.st_uid}:{status.st_gid}"
+        if not stat.S_ISDIR(status.st_mode):
+            content = "" if path.endswith(CREDENTIALS) else (root / path).read_text()
+            yield f"file={owner}"
+            yield f"content=/{path} {content!r}"
+            return
+        names = os.listdir(root / path)
+    except OSError as error:
+        if os.path.islink(root / path):
+            yield f"link=/{path} {error.strerror}"
+        return
+
+    yield f"directory={owner}"
+    for name in names:
+        # These hold the versions of a projected volume's files.
+        if not name.startswith(".."):
+            yield from file_facts(root, f"{path}/{name}")

@@ -1,0 +1,123 @@
+"""Runs scenarios side by side on one node."""
+import re
+from collections import Counter
+
+from client import Client, Json, url
+from machines import PAUSE, WEB, Machine, until
+from node import observe
+from node.actions import home_of, perform_step, set_up
+from node.systems import SYNC_SECONDS, SampanNode, UpstreamNode
+from quiet import wait_until_quiet
+from scenario import NAMESPACE, Facts, Scenario, Trace, namespace_of, rounds
+
+# Longer than upstream's refresh of mounted files with its jitter, and than two failures of a probe.
+QUIET_SECONDS = SYNC_SECONDS * 1.5 + 1
+# Longer than the back-off of a container's fourth restart.
+SETTLE_TIMEOUT_SECONDS = 70
+POLL_SECONDS = 1
+POD_ADDRESS = re.compile(r"10\.42\.\d+\.\d+")
+
+
+def perform(machine: Machine, scenarios: list[Scenario], slowness: float) -> list[Trace]:
+    assert isinstance(machine, SampanNode | UpstreamNode)
+    machine.start(first=True)
+    until(machine.ready, pause=0.5)
+    until(lambda: has_images(machine.api("GET", url("Node", name="n1"))), pause=0.5)
+    node = Node(machine)
+    for number in range(len(scenarios)):
+        set_up(machine, node.client, namespace_of(number))
+
+    traces: list[Trace] = [{} for _ in scenarios]
+    for current in rounds(scenarios):
+        outcomes = {number: [perform_step(machine, node.client, namespace_of(number), step) for step in steps]
+                    for number, steps in current.steps.items()}
+        if current.shared_verb:
+            node.interrupt(current.shared_verb)
+
+        wait_until_quiet(machine, node.poll, lambda: bool(node.unsettled() - node.stuck), QUIET_SECONDS * slowness,
+                         SETTLE_TIMEOUT_SECONDS, POLL_SECONDS)
+        # A Pod that hangs must not use up the timeout of every later round.
+        node.stuck = node.unsettled()
+        for number, outcome in outcomes.items():
+            traces[number][current.reached[number]] = node.facts(namespace_of(number)) + Counter(outcome)
+    return traces
+
+
+def has_images(node: Json) -> bool:
+    return {WEB, PAUSE} <= {name for image in node["status"]["images"] for name in image["names"]}
+
+
+class Node:
+    """The machine, and its Pods and processes at the last poll."""
+
+    def __init__(self, machine: SampanNode | UpstreamNode) -> None:
+        self.machine = machine
+        self.client = Client()
+        self.pods: list[Json] = []
+        self.processes: dict[str, int] = {}
+        # The namespaces that had not settled at the end of the last round.
+        self.stuck: set[str] = set()
+
+    def interrupt(self, verb: str) -> None:
+        if verb == "restart":
+            self.machine.restart_kubelet()
+        else:
+            self.machine.power_off()
+            self.machine.power_on()
+            self.machine.start(first=False)
+        self.client = Client()
+        until(self.machine.ready, pause=0.5)
+
+        # The kubelet is back at work when it reports on a new Pod.
+        container = {"name": "app", "image": WEB, "imagePullPolicy": "Never", "command": ["/busybox", "true"]}
+        spec = {"containers": [container], "restartPolicy": "Never", "nodeName": "n1"}
+        until(lambda: self.client.create_named("Pod", "default", verb, {"spec": spec}).code in (201, 409), pause=0.5)
+        until(lambda: self.machine.api("GET", url("Pod", "default", verb))["status"]["phase"] == "Succeeded", pause=0.5)
+
+    def poll(self) -> object:
+        """Returns something that changes when a Pod does."""
+        pods = self.client.request("GET", url("Pod")).checked()["items"]
+        self.pods = [pod for pod in pods if pod["metadata"]["namespace"] not in ("default", "kube-system")]
+        self.processes = observe.container_processes(self.machine)
+
+        pods = [pod for pod in self.pods if pod["metadata"]["namespace"] not in self.stuck]
+        processes = {name: pid for name, pid in self.processes.items() if name.split("/")[0] not in self.stuck}
+        return [list(observe.status_facts(pod)) for pod in pods], processes
+
+    def unsettled(self) -> set[str]:
+        return {pod["metadata"]["namespace"] for pod in self.pods if not self.is_settled(pod)}
+
+    def is_settled(self, pod: Json) -> bool:
+        """Whether every container runs, has ended for good, or is refused for good."""
+        metadata = pod["metadata"]
+        statuses = observe.container_statuses(pod)
+        if "deletionTimestamp" in metadata or not statuses:
+            return False
+        if pod["status"]["phase"] in ("Succeeded", "Failed"):
+            return True
+        if any(status["state"].get("waiting", {}).get("reason") == "CreateContainerConfigError" for status in statuses):
+            return True
+
+        def is_final(status: Json) -> bool:
+            if "running" in status["state"]:
+                return f"{metadata['namespace']}/{metadata['name']}/{status['name']}" in self.processes
+            if "terminated" not in status["state"] or status["name"] == "sidecar":
+                return False
+            policy: str = pod["spec"]["restartPolicy"]
+            has_succeeded: bool = status["state"]["terminated"]["exitCode"] == 0
+            return policy == "Never" or (has_succeeded and (policy == "OnFailure" or status["name"] == "init"))
+
+        return all(map(is_final, statuses))
+
+    def facts(self, namespace: str) -> Facts:
+        home = home_of(self.machine, namespace)
+        lines = list(observe.note_facts(home / "notes"))
+        for volume in "claim", "host":
+            lines += [f"Disk: {fact}" for fact in observe.file_facts(home, volume)]
+        for pod in self.pods:
+            if pod["metadata"]["namespace"] == namespace:
+                lines += observe.status_facts(pod)
+        for name, pid in self.processes.items():
+            if name.startswith(f"{namespace}/"):
+                lines += [f"Process{name.removeprefix(namespace)}: {fact}" for fact in observe.process_facts(pid)]
+        return Counter(POD_ADDRESS.sub("IP", line).replace(namespace, NAMESPACE).rstrip() for line in lines)

@@ -1,0 +1,68 @@
+"""Runs a batch of scenarios on two systems at once, each on a new machine and in a process of its own."""
+import multiprocessing
+import signal
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from machines import NEWNET, Sampan, Upstream, checked, libc, prepare
+from scenario import Scenario, Trace
+
+BATCH_TIMEOUT_SECONDS = 3000
+
+System = Sampan | Upstream
+
+
+@dataclass(frozen=True)
+class Twin:
+    generate: Callable[[int], Scenario]
+    # Takes a machine that is powered on, the scenarios, and a factor for the time that counts as quiet.
+    perform: Callable[[System, list[Scenario], float], list[Trace]]
+    upstream: type[System]
+    sampan: type[System]
+    batch_size: int
+
+
+def run_side(twin: Twin, side: type[System], scenarios: list[Scenario], slowness: float, results: Connection) -> None:
+    signal.alarm(BATCH_TIMEOUT_SECONDS)
+    checked(libc.unshare(NEWNET))
+    with tempfile.TemporaryDirectory(prefix="twin.") as work:
+        prepare(Path(work))
+        machine = side(Path(work))
+        try:
+            machine.install()
+            machine.power_on()
+            traces = twin.perform(machine, scenarios, slowness)
+            results.send((traces, machine.counters()[1] + time.process_time()))
+        finally:
+            machine.discard()
+
+
+def run_both(twin: Twin, scenarios: list[Scenario], slowness: float) -> list[tuple[Trace, Trace]]:
+    """Upstream's trace and Sampan's, for each scenario."""
+    began = time.monotonic()
+    running = []
+    for side in twin.upstream, twin.sampan:
+        receiver, sender = multiprocessing.Pipe(duplex=False)
+        process = multiprocessing.get_context("fork").Process(
+            target=run_side, args=(twin, side, scenarios, slowness, sender))
+        process.start()
+        sender.close()
+        running.append((process, receiver))
+
+    try:
+        (theirs, their_cpu), (ours, our_cpu) = [receiver.recv() for _, receiver in running]
+    except BaseException:
+        for process, _ in running:
+            process.terminate()
+        raise
+    finally:
+        for process, _ in running:
+            process.join()
+
+    print(f"ran {len(scenarios)} scenarios in {time.monotonic() - began:.0f} s; "
+          f"CPU-seconds: upstream {their_cpu:.0f}, Sampan {our_cpu:.0f}", flush=True)
+    return list(zip(theirs, ours))

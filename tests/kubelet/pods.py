@@ -88,18 +88,7 @@ pod("no-such-command", container("", command=["/missing"]), restartPolicy="Never
 pod("no-such-secret", container(SERVER, envFrom=[{"secretRef": {"name": "missing"}}]))
 pod("root-refused", container(SERVER, securityContext={"runAsNonRoot": True}))
 
-# Updates of mounted files.
-FOLLOW = "note $(cat /v/key /single); while grep -q old /v/key; do sleep 1; done; note $(cat /v/key /single); stay"
-for name, source, request in [
-    ("config-map", {"configMap": {"name": "changing"}}, ("PATCH", "configmaps/changing", {"data": {"key": "new"}})),
-    ("secret", {"secret": {"secretName": "changing"}}, ("PATCH", "secrets/changing", {"stringData": {"key": "new"}})),
-    ("label", {"downwardAPI": {"items": [{"path": "key", "fieldRef": {"fieldPath": "metadata.labels"}}]}},
-     ("PATCH", "pods/{}", {"metadata": {"labels": {"stage": "new"}}})),
-]:
-    pod(f"update-{name}", container(FOLLOW, mounts=[*VOLUME, {"name": "v", "mountPath": "/single", "subPath": "key"}]),
-        volumes=[{"name": "v", **source}], then=[request])
-
-# Environment, mounts and limits.
+# Environment, mounts and limits. tests/twins covers the owners and updates of mounted files.
 LIMITS = {"requests": {"cpu": "50m", "memory": "32Mi"}, "limits": {"cpu": "500m", "memory": "64Mi"}}
 task("environment", "tr '\\0' '\\n' </proc/1/environ | sort", resources=LIMITS, envFrom=[{"prefix": "FROM_", "configMapRef": {"name": "fixed"}}], env=[
     {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
@@ -109,12 +98,6 @@ task("names", "hostname; hostname -f; sed 's/^10.42[0-9.]*/POD/' /etc/hosts /etc
      {"hostname": "host", "subdomain": "sub", "hostAliases": [{"ip": "192.0.2.1", "hostnames": ["a", "b"]}], "dnsConfig": {"options": [{"name": "edns0"}]}})
 task("mounts", "awk '{ print $2, $3, substr($4, 1, 2) }' /proc/mounts | sort; df /v /dev/shm",
      {"volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}]}, mounts=VOLUME, resources=LIMITS, securityContext={"readOnlyRootFilesystem": True})
-KINDS = {"disk": {"emptyDir": {}}, "memory": {"emptyDir": {"medium": "Memory"}}, "secret": {"secret": {"secretName": "fixed", "defaultMode": 0o400}},
-         "config": {"configMap": {"name": "fixed", "items": [{"key": "key", "path": "deep/key"}]}}}
-OWNERS = "id; stat -L -c '%n %a %u:%g' /v/* /v/*/* /v/*/*/* /var/run/secrets/*/*/* /etc/hosts /dev/termination-log"
-for name, context in ("owners", {}), ("owners-fs-group", {"fsGroup": 2000, "supplementalGroups": [7]}):
-    task(name, OWNERS, {"volumes": [{"name": kind, **source} for kind, source in KINDS.items()], "securityContext": context},
-         mounts=[*({"name": kind, "mountPath": f"/v/{kind}"} for kind in KINDS), {"name": "disk", "mountPath": "/v/sub", "subPath": "made"}])
 task("process", "umask; ulimit -n; grep -E '^(Cap|NoNew|Seccomp:|THP)' /proc/1/status; cat /proc/1/oom_score_adj",
      securityContext={"allowPrivilegeEscalation": False, "capabilities": {"drop": ["NET_RAW"]}, "seccompProfile": {"type": "RuntimeDefault"}})
 task("limits", "cd /sys/fs/cgroup; grep . cpu/cpu.shares cpu/cpu.cfs_quota_us memory/memory.*limit_in_bytes /proc/1/oom_score_adj", resources=LIMITS)

@@ -224,7 +224,7 @@ pub enum Event<'a> {
     },
     NodeRemoved,
     PodPlaced(&'a PodInfo),
-    /// Labels or requests of a pod on a node changed.
+    /// Labels or requests of a pod on a node changed, or it began to terminate.
     PodChanged {
         old: &'a PodInfo,
         new: &'a PodInfo,

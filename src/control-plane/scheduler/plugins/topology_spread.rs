@@ -329,7 +329,8 @@ fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
         Event::NodeRemoved => true,
         Event::PodPlaced(other) | Event::PodRemoved(other) => concerned(other),
         Event::PodChanged { old, new } => {
-            old.labels != new.labels && (concerned(old) || concerned(new))
+            let counts_differently = old.labels != new.labels || old.terminating != new.terminating;
+            counts_differently && (concerned(old) || concerned(new))
         }
         Event::NamespaceChanged
         | Event::ClaimChanged(_)

@@ -181,7 +181,11 @@ impl Scheduler {
                 self.notice(&Event::PodRemoved(&old));
                 self.notice(&Event::PodPlaced(&info));
             }
-            Some(old) if old.labels != info.labels || old.requests != info.requests => {
+            Some(old)
+                if old.labels != info.labels
+                    || old.requests != info.requests
+                    || old.terminating != info.terminating =>
+            {
                 self.notice(&Event::PodChanged {
                     old: &old,
                     new: &info,

@@ -13,6 +13,7 @@ use super::*;
 mod devices;
 mod features;
 mod home;
+mod requeue;
 
 /// A scheduler on a server in memory.
 struct World {

@@ -48,10 +48,10 @@ fn pod(uid: u64, node: &str, cpu: u64) -> Arc<PodInfo> {
 }
 
 /// A small generator, so that a failure is the same each time.
-struct Random(u64);
+pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;

@@ -45,7 +45,9 @@ impl Admission for LimitRanger {
     }
 
     fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        let deleting = !meta::at(&request.object, &["metadata", "deletionTimestamp"]).is_null();
+        // The stored object decides, because a client can put a `deletionTimestamp` into the one that it applies.
+        let stored = request.old.unwrap_or(&Value::Null);
+        let deleting = !meta::at(stored, &["metadata", "deletionTimestamp"]).is_null();
         if !concerns(request) || deleting {
             return Ok(());
         }
@@ -279,8 +281,11 @@ fn ratio(
     let Some(limit) = limit.filter(|amount| !amount.is_zero()) else {
         return Some(format!("{intro} no limit is specified or limit is 0"));
     };
+    // Compared as integers: in floating point, 2100m / 700m is more than 3.
+    let milli = |amount: &Quantity| i128::from(amount.milli_value());
+    let is_exceeded = milli(limit) * 1000 > milli(request) * milli(&bound);
     let actual = limit.as_f64() / request.as_f64();
-    (actual > bound.as_f64()).then(|| format!("{intro} provided ratio is {actual:.6}"))
+    is_exceeded.then(|| format!("{intro} provided ratio is {actual:.6}"))
 }
 
 fn claim_faults(claim: &Value, range: &Value) -> Vec<String> {
@@ -307,7 +312,10 @@ fn claim_faults(claim: &Value, range: &Value) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::registry::hooks::{Chain, Hooks};
+    use crate::registry::tests::bed_made;
 
     #[test]
     fn defaults_and_bounds() {
@@ -324,6 +332,41 @@ mod tests {
         assert_eq!(
             pod_faults(&pod, &range),
             ["maximum cpu usage per Pod is 400m, but limit is 500m"]
+        );
+    }
+
+    #[test]
+    fn the_max_ratio_itself_is_allowed() {
+        let range = json!({"spec": {"limits": [{"type": "Container", "maxLimitRequestRatio": {"cpu": "3"}}]}});
+        for (limit, errors) in [("2100m", 0), ("2101m", 1)] {
+            let resources = json!({"requests": {"cpu": "700m"}, "limits": {"cpu": limit}});
+            let pod = json!({"spec": {"containers": [{"resources": resources}]}});
+            assert_eq!(pod_faults(&pod, &range).len(), errors, "{limit}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_applied_deletion_timestamp_does_not_lift_the_bounds() {
+        let bed = bed_made(|core| Hooks {
+            admission: Chain(vec![Arc::new(LimitRanger(core.clone()))]),
+            ..Hooks::default()
+        });
+        let range = json!({"metadata": {"name": "small"},
+            "spec": {"limits": [{"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}}]}});
+        bed.create("v1/limitranges", "default", range)
+            .await
+            .unwrap();
+
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "large", "deletionTimestamp": "2030-01-01T00:00:00Z"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}}});
+        let refused = bed
+            .apply("v1/persistentvolumeclaims", "default", claim)
+            .await
+            .unwrap_err();
+        assert!(
+            refused.message.ends_with("is 1Gi, but request is 2Gi"),
+            "{refused}"
         );
     }
 }

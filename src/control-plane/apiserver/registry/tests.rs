@@ -48,7 +48,7 @@ impl Drop for Bed {
     }
 }
 
-fn open(directory: PathBuf, hooks: impl FnOnce(&Core) -> Hooks) -> Bed {
+fn open(directory: PathBuf, hooks: impl FnOnce(&Arc<Core>) -> Hooks) -> Bed {
     let store = SqliteStore::open(SqliteOptions::new(directory.join("db"))).unwrap();
     let keys = Keyring::load_or_create(&directory.join("cred")).unwrap();
     let core = Core::open(Arc::new(store), Arc::new(Registry::builtin()), keys).unwrap();
@@ -81,7 +81,7 @@ pub(crate) fn bed_with_hooks(hooks: Hooks) -> Bed {
 }
 
 /// With hooks that look at the server's state.
-pub(crate) fn bed_made(hooks: impl FnOnce(&Core) -> Hooks) -> Bed {
+pub(crate) fn bed_made(hooks: impl FnOnce(&Arc<Core>) -> Hooks) -> Bed {
     let number = BEDS.fetch_add(1, Ordering::Relaxed);
     let name = format!("sampan-registry-{}-{number}", std::process::id());
     let directory = std::env::temp_dir().join(name);
@@ -199,6 +199,22 @@ impl Bed {
             Body::Object(object),
         ))
         .await
+    }
+
+    pub(crate) async fn apply(
+        &self,
+        resource: &str,
+        namespace: &str,
+        object: Value,
+    ) -> Result<Value, Status> {
+        let target = target(
+            resource,
+            namespace,
+            object["metadata"]["name"].as_str().unwrap(),
+        );
+        let mut request = request(Verb::Patch, target, Body::Patch(PatchType::Apply, object));
+        request.options.field_manager = Some("tester".to_owned());
+        self.send(request).await
     }
 
     async fn patch(

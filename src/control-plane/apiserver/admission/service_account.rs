@@ -1,18 +1,24 @@
 //! ServiceAccount: gives every pod a service account, with its token volume and image pull secrets.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rand::Rng;
 use sampan_api::Status;
 use sampan_api::meta::{self, at, get, items, items_mut, text};
 use sampan_api::text::member;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::{cached, forbidden, is};
 use crate::auth::{ObjectSource as _, node};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 use crate::registry::server::Core;
 
+const DEFAULT_ACCOUNT: &str = "default";
+/// How long a pod waits for the controller to create its namespace's default account.
+const DEFAULT_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const ENFORCE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -32,31 +38,14 @@ impl Admission for ServiceAccount {
         super::writes(operation)
     }
 
-    fn mutate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+    fn mutate_later<'r>(
+        &'r self,
+        request: &'r mut AdmissionRequest<'_>,
+    ) -> Option<BoxFuture<'r, Result<(), Status>>> {
         if request.operation != Operation::Create || !is(request, "", "pods") {
-            return Ok(());
+            return None;
         }
-        if is_mirror(&request.object) {
-            return self.check(request);
-        }
-        let account_path = ["spec", "serviceAccountName"];
-        if text(&request.object, &account_path).is_empty() {
-            meta::set(&mut request.object, &account_path, "default");
-            meta::set(&mut request.object, &["spec", "serviceAccount"], "default");
-        }
-        let account = self.account(request)?;
-        let pod = &mut request.object;
-        if automounts(&account, pod) {
-            mount_token(pod);
-        }
-        let pull_secrets = items(&account, &["imagePullSecrets"]);
-        if items(pod, &["spec", "imagePullSecrets"]).is_empty() && !pull_secrets.is_empty() {
-            meta::set(pod, &["spec", "imagePullSecrets"], pull_secrets.to_vec());
-        }
-        if enforces_secrets(&account) {
-            self.check_secrets(request)?;
-        }
-        Ok(())
+        Some(Box::pin(self.admit(request)))
     }
 
     fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
@@ -75,6 +64,58 @@ fn is_mirror(pod: &Value) -> bool {
 }
 
 impl ServiceAccount {
+    async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        if is_mirror(&request.object) {
+            return self.check(request);
+        }
+
+        let account_path = ["spec", "serviceAccountName"];
+        if text(&request.object, &account_path).is_empty() {
+            meta::set(&mut request.object, &account_path, DEFAULT_ACCOUNT);
+            meta::set(
+                &mut request.object,
+                &["spec", "serviceAccount"],
+                DEFAULT_ACCOUNT,
+            );
+        }
+        if text(&request.object, &account_path) == DEFAULT_ACCOUNT {
+            self.wait_for_default_account(request.namespace, request.deadline)
+                .await;
+        }
+
+        let account = self.account(request)?;
+        let pod = &mut request.object;
+        if automounts(&account, pod) {
+            mount_token(pod);
+        }
+        let pull_secrets = items(&account, &["imagePullSecrets"]);
+        if items(pod, &["spec", "imagePullSecrets"]).is_empty() && !pull_secrets.is_empty() {
+            meta::set(pod, &["spec", "imagePullSecrets"], pull_secrets.to_vec());
+        }
+        if enforces_secrets(&account) {
+            self.check_secrets(request)?;
+        }
+        Ok(())
+    }
+
+    /// Waits briefly for a namespace's default account. A manifest may list a pod right after its Namespace, and a
+    /// controller creates the account only once it has seen that.
+    async fn wait_for_default_account(&self, namespace: &str, deadline: Instant) {
+        let Some(accounts) = self.0.resource_def("", "serviceaccounts") else {
+            return;
+        };
+        let bucket = self.0.cache.bucket(&accounts);
+        let key = accounts.key(Some(namespace), DEFAULT_ACCOUNT);
+        let deadline = deadline.min(Instant::now() + DEFAULT_ACCOUNT_TIMEOUT);
+
+        let mut changes = bucket.subscribe();
+        while bucket.get(&key).is_none() {
+            let Ok(Ok(())) = tokio::time::timeout_at(deadline, changes.changed()).await else {
+                return;
+            };
+        }
+    }
+
     fn account(&self, request: &AdmissionRequest<'_>) -> Result<Value, Status> {
         let name = text(&request.object, &["spec", "serviceAccountName"]);
         let namespace = request.namespace;
@@ -225,8 +266,16 @@ fn automounts(account: &Value, pod: &Value) -> bool {
     of_pod.or(of_account).unwrap_or(true)
 }
 
+/// Mounts the token in each container that lacks it. A pod that has a token volume keeps that one: it is a copy of
+/// another pod, or a webhook has added a container since the first pass.
 fn mount_token(pod: &mut Value) {
-    let name = volume_name(pod);
+    let existing = items(pod, &["spec", "volumes"])
+        .iter()
+        .map(|volume| text(volume, &["name"]))
+        .find(|name| name.starts_with(PREFIX));
+    let has_volume = existing.is_some();
+    let name = existing.map_or_else(new_volume_name, str::to_owned);
+
     let mut used = false;
     for list in ["initContainers", "containers"] {
         for container in items_mut(pod, &["spec", list]) {
@@ -241,7 +290,7 @@ fn mount_token(pod: &mut Value) {
             push(container, &["volumeMounts"], mount);
         }
     }
-    if used {
+    if used && !has_volume {
         push(pod, &["spec", "volumes"], token_volume(&name));
     }
 }
@@ -253,21 +302,12 @@ fn push(object: &mut Value, path: &[&str], item: Value) {
     }
 }
 
-fn volume_name(pod: &Value) -> String {
-    let taken: Vec<&str> = items(pod, &["spec", "volumes"])
-        .iter()
-        .map(|volume| text(volume, &["name"]))
+fn new_volume_name() -> String {
+    let mut random = rand::rng();
+    let suffix: String = (0..5)
+        .map(|_| LETTERS[random.random_range(0..LETTERS.len())] as char)
         .collect();
-    loop {
-        let mut random = rand::rng();
-        let suffix: String = (0..5)
-            .map(|_| LETTERS[random.random_range(0..LETTERS.len())] as char)
-            .collect();
-        let name = format!("{PREFIX}{suffix}");
-        if !taken.contains(&name.as_str()) {
-            return name;
-        }
-    }
+    format!("{PREFIX}{suffix}")
 }
 
 fn token_volume(name: &str) -> Value {
@@ -283,6 +323,8 @@ fn token_volume(name: &str) -> Value {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::registry::hooks::{Chain, Hooks};
+    use crate::registry::tests::bed_made;
 
     #[test]
     fn secrets_that_the_account_does_not_list_are_found_wherever_they_are() {
@@ -351,5 +393,51 @@ mod tests {
             &json!({"automountServiceAccountToken": true}),
             &pod
         ));
+    }
+
+    #[test]
+    fn an_injected_container_shares_the_token_volume() {
+        let mut pod = json!({"spec": {"containers": [{"name": "app"}]}});
+        mount_token(&mut pod);
+        push(
+            &mut pod,
+            &["spec", "containers"],
+            json!({"name": "sidecar"}),
+        );
+        mount_token(&mut pod);
+
+        assert_eq!(items(&pod, &["spec", "volumes"]).len(), 1);
+        let containers = items(&pod, &["spec", "containers"]);
+        assert_eq!(containers[0]["volumeMounts"], containers[1]["volumeMounts"]);
+    }
+
+    #[tokio::test]
+    async fn a_pod_waits_for_the_default_account_but_not_forever() {
+        let bed = bed_made(|core| Hooks {
+            admission: Chain(vec![Arc::new(ServiceAccount(core.clone()))]),
+            ..Hooks::default()
+        });
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        let account =
+            json!({"metadata": {"name": "default"}, "imagePullSecrets": [{"name": "pull"}]});
+
+        let (created, account) = tokio::join!(
+            biased;
+            bed.create("v1/pods", "new", pod.clone()),
+            bed.create("v1/serviceaccounts", "new", account),
+        );
+        assert_eq!(
+            created.unwrap()["spec"]["imagePullSecrets"],
+            account.unwrap()["imagePullSecrets"]
+        );
+
+        tokio::time::pause();
+        let refused = bed.create("v1/pods", "other", pod).await.unwrap_err();
+        assert!(
+            refused
+                .message
+                .ends_with("serviceaccount \"default\" not found"),
+            "{refused}"
+        );
     }
 }

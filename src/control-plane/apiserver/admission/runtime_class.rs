@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use sampan_api::Status;
-use sampan_api::meta::{self, at, entries, get, items};
-use serde_json::{Value, json};
+use sampan_api::meta::{self, at, entries, get, integer, items, text};
+use sampan_api::quota::amounts;
+use serde_json::Value;
 
 use super::{cached, forbidden, is};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
@@ -57,7 +58,7 @@ impl Admission for RuntimeClass {
         let overhead = class
             .as_ref()
             .map_or(&Value::Null, |class| at(class, &["overhead", "podFixed"]));
-        if own == overhead {
+        if amounts(own) == amounts(overhead) {
             return Ok(());
         }
         let why = if overhead.is_null() {
@@ -77,7 +78,7 @@ fn set_overhead(request: &mut AdmissionRequest<'_>, class: &Value) -> Result<(),
     let own = at(&request.object, &["spec", "overhead"]);
     if own.is_null() {
         meta::set(&mut request.object, &["spec", "overhead"], overhead.clone());
-    } else if own != overhead {
+    } else if amounts(own) != amounts(overhead) {
         let why = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
         return Err(forbidden(request, why));
     }
@@ -99,16 +100,90 @@ fn set_scheduling(request: &mut AdmissionRequest<'_>, class: &Value) -> Result<(
             }
         }
     }
-    let slot = meta::entry(&mut request.object, &["spec", "tolerations"]);
-    for toleration in items(scheduling, &["tolerations"]) {
-        match slot {
-            Value::Array(list) if list.contains(toleration) => {}
-            Value::Array(list) => list.push(toleration.clone()),
-            _ => *slot = json!([toleration]),
-        }
-    }
-    if slot.is_null() {
-        meta::remove(&mut request.object, &["spec", "tolerations"]);
+
+    let added = items(scheduling, &["tolerations"]);
+    if !added.is_empty() {
+        let path = ["spec", "tolerations"];
+        let merged = merge_tolerations(items(&request.object, &path), added);
+        meta::set(&mut request.object, &path, merged);
     }
     Ok(())
+}
+
+/// The pod's and the class's tolerations, without those that another one covers. The first match decides how long a pod
+/// stays on a tainted node, so the default of five minutes would hide a longer toleration of the class.
+fn merge_tolerations(own: &[Value], added: &[Value]) -> Vec<Value> {
+    let mut merged: Vec<Value> = Vec::new();
+    for toleration in own.iter().chain(added) {
+        if !merged.iter().any(|earlier| covers(earlier, toleration)) {
+            merged.retain(|earlier| !covers(toleration, earlier));
+            merged.push(toleration.clone());
+        }
+    }
+    merged
+}
+
+/// Whether `wide` tolerates every taint that `narrow` does, and for at least as long.
+fn covers(wide: &Value, narrow: &Value) -> bool {
+    let is_same = |field| text(wide, &[field]) == text(narrow, &[field]);
+    let includes = |field| text(wide, &[field]).is_empty() || is_same(field);
+    let is_exists = |toleration| text(toleration, &["operator"]) == "Exists";
+    let seconds = |toleration| integer(toleration, &["tolerationSeconds"]).unwrap_or(i64::MAX);
+
+    includes("key")
+        && includes("effect")
+        && (is_exists(wide) || (!is_exists(narrow) && is_same("value")))
+        && seconds(wide) >= seconds(narrow)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::registry::hooks::{Chain, Hooks};
+    use crate::registry::tests::bed_made;
+
+    #[test]
+    fn the_wider_of_two_tolerations_remains() {
+        let lasting = json!({"key": "down", "operator": "Exists", "effect": "NoExecute"});
+        let brief = json!({"key": "down", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
+        let everything = json!({"operator": "Exists"});
+        let red = json!({"key": "colour", "value": "red"});
+        let blue = json!({"key": "colour", "value": "blue"});
+        let any_colour = json!({"key": "colour", "operator": "Exists"});
+
+        for (own, added, expected) in [
+            (&brief, &lasting, json!([lasting])),
+            (&lasting, &brief, json!([lasting])),
+            (&brief, &everything, json!([everything])),
+            (&red, &red, json!([red])),
+            (&red, &blue, json!([red, blue])),
+            (&red, &any_colour, json!([any_colour])),
+            (&brief, &any_colour, json!([brief, any_colour])),
+        ] {
+            let merged = merge_tolerations(std::slice::from_ref(own), std::slice::from_ref(added));
+            assert_eq!(json!(merged), expected, "{own} and {added}");
+        }
+    }
+
+    #[tokio::test]
+    async fn overheads_are_compared_as_amounts() {
+        let bed = bed_made(|core| Hooks {
+            admission: Chain(vec![Arc::new(RuntimeClass(core.clone()))]),
+            ..Hooks::default()
+        });
+        let class = json!({"metadata": {"name": "vm"}, "handler": "vm", "overhead": {"podFixed": {"memory": "1Mi"}}});
+        bed.create("node.k8s.io/v1/runtimeclasses", "-", class)
+            .await
+            .unwrap();
+
+        for (memory, is_accepted) in [("1048576", true), ("1M", false)] {
+            let pod = json!({"metadata": {"generateName": "p"}, "spec": {"runtimeClassName": "vm",
+                "overhead": {"memory": memory}, "containers": [{"name": "c", "image": "i"}]}});
+            let created = bed.create("v1/pods", "default", pod).await;
+            assert_eq!(created.is_ok(), is_accepted, "{created:?}");
+        }
+    }
 }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use sampan_api::meta::{at, get, text};
+use sampan_api::meta::{at, get, items, text};
 use sampan_api::quantity::Quantity;
 use sampan_api::status::Cause;
 use sampan_api::{Status, quota};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{cached, forbidden};
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
@@ -37,6 +37,11 @@ impl Admission for PodResizeValidator {
             return Ok(());
         }
         let why = format!("node didn't have enough allocatable resources: {lacks}");
+        if has_infeasible_resize(pod) {
+            request.warnings.push(why);
+            return Ok(());
+        }
+
         let mut status = forbidden(request, &why);
         status.details.get_or_insert_default().causes.push(Cause {
             reason: "NodeCapacity".to_owned(),
@@ -46,9 +51,21 @@ impl Admission for PodResizeValidator {
     }
 }
 
+/// Whether the kubelet has turned down the pod's last resize. A further one is left to it too.
+fn has_infeasible_resize(pod: &Value) -> bool {
+    items(pod, &["status", "conditions"])
+        .iter()
+        .any(|condition| {
+            text(condition, &["type"]) == "PodResizePending"
+                && text(condition, &["reason"]) == "Infeasible"
+        })
+}
+
+/// Describes the requests in the pod's spec that exceed the node. What the pod holds now does not count, or it could
+/// not shrink to fit a node that has become smaller.
 fn lacks(pod: &Value, node: &Value) -> Vec<String> {
     let amounts = [
-        quota::requests(pod),
+        quota::requests(&json!({"spec": get(pod, "spec")})),
         quota::amounts(at(node, &["status", "allocatable"])),
     ];
     let lack = |name: &str, count: fn(Quantity) -> i64| {
@@ -62,4 +79,24 @@ fn lacks(pod: &Value, node: &Value) -> Vec<String> {
         lack("memory", Quantity::value),
     ];
     found.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_new_requests_must_fit_the_node() {
+        let node = json!({"status": {"allocatable": {"cpu": "2"}}});
+        let resized = |held: &str, wanted: &str| {
+            let container = |cpu| json!([{"name": "c", "resources": {"requests": {"cpu": cpu}}}]);
+            json!({"spec": {"containers": container(wanted)}, "status": {"containerStatuses": container(held)}})
+        };
+
+        assert!(lacks(&resized("3", "2"), &node).is_empty());
+        assert_eq!(
+            lacks(&resized("1", "3"), &node),
+            ["cpu, requested: 3000, allocatable: 2000"]
+        );
+    }
 }

@@ -25,6 +25,8 @@ pub(crate) enum Origin {
     Failure,
     Mount,
     Helm,
+    /// The log of a container that runs on crun.
+    Crun,
 }
 
 /// What a rule acts on.
@@ -50,6 +52,11 @@ pub(crate) enum Sign {
 /// Before the useful part of runc's errors, and of crun's.
 pub(crate) const RUNTIME_PREFIXES: [&str; 2] =
     ["container process: ", "OCI runtime create failed: "];
+
+/// Whether an error of crun is about the container's command, which no runtime could start.
+pub(crate) fn is_about_command(error: &str) -> bool {
+    error.contains("executable")
+}
 
 /// The signals that end a program. It then has the exit code 128 plus the signal's number.
 const SIGNALS: [(i64, &str); 13] = [
@@ -108,7 +115,7 @@ const TEXTS: &[(Origin, &[&str], Sign, &str)] = {
     (Container, &["bind*permission denied", "listen*permission denied", "listen eacces", "permission denied*bind"], Sign::PrivilegedPort, "it may not listen on a port below 1024"),
     (Container, &["address already in use", "address in use", "eaddrinuse"], Sign::Other, "its port is taken, by another container of the Pod or, with hostNetwork, on the node"),
     (Container, &["/dev/shm*no space", "shared memory*no space left", "insufficient shared memory"], Sign::Other, "/dev/shm has only 64 MiB; mount an emptyDir with medium: Memory there"),
-    (Container, &["/dev/net/tun*not permitted", "/dev/net/tun*no such file", "tun device*not permitted"], Sign::Other, "it may not use /dev/net/tun, which takes a hostPath and privileged: true, or a device plugin"),
+    (Container, &["/dev/net/tun*not permitted", "/dev/net/tun*no such file", "tun device*not permitted"], Sign::Other, "it may not use /dev/net/tun, which takes a hostPath volume and the capability NET_ADMIN; runc 1.2.0 to 1.2.3 deny it even then"),
     (Container, &["/dev/tty*not permitted", "not permitted*/dev/tty", "/dev/serial*not permitted", "not permitted*/dev/serial", "/dev/dri*not permitted", "/dev/video*not permitted"], Sign::Other, "a hostPath alone gives no access to a device; that takes privileged: true or a device plugin"),
     (Container, &["rtnetlink*not permitted", "iptables*permission denied", "iptables*not permitted", "siocsif*not permitted"], Sign::Other, "it may not configure its network; add the capability NET_ADMIN"),
     (Container, &["rtnetlink*file exists", "adding*rule*file exists", "adding*route*file exists"], Sign::Other, "a route or IP rule that it adds exists already, as after an unclean stop"),
@@ -138,6 +145,9 @@ const TEXTS: &[(Origin, &[&str], Sign, &str)] = {
     (ErrorPage, &["400: bad request"], Sign::Other, "the application may not trust the ingress as a proxy; add the Pod CIDR to its trusted proxies"),
     (CertificateName, &["traefik default cert", "ingress controller fake certificate"], Sign::Other, "the controller's default certificate"),
     (CertificateIssuer, &["(staging)", "fake le "], Sign::Other, "a staging CA, which no browser trusts"),
+    (Origin::Crun, &["/dev/net/tun*not permitted", "tun device*not permitted"], Sign::Other, "which before version 1.20 denies /dev/net/tun"),
+    (Origin::Crun, &["cannot change mode*not permitted", "fchmodat*not permitted", "changing permissions*not permitted"], Sign::Other, "whose version 1.8 denies the system calls that it does not know, which new images use to set a file's mode"),
+    (Origin::Crun, &["$home*defined", "home is not set", "home*variable*not set", "home: unbound", "home: parameter not set", "keyerror: 'home'"], Sign::Other, "whose version 1.8 sets no HOME for a user that the image does not list"),
     (Origin::MissingFile, &["no such file", "not found", "enoent", "cannot find", "can't open", "does not exist"], Sign::Other, ""),
     (Origin::MissingVariable, &["not set", "must be set", "is required", "required*variable", "is missing", "missing*env", "missing*variable", "must specify", "need to specify", "unbound variable", "keyerror"], Sign::Other, ""),
     (Origin::BadPort, &["'tcp'", "\"tcp\"", "valid port", "bad port", "port number", "port must be", "parse port"], Sign::Other, ""),

@@ -11,6 +11,7 @@ pub(crate) mod cluster;
 mod container;
 mod copies;
 mod cronjob;
+mod crun;
 mod dns;
 mod entry_points;
 mod environment;

@@ -4,6 +4,7 @@
 
 mod answers;
 mod copies;
+mod crun;
 mod harm;
 mod kinds;
 mod logs;

@@ -130,9 +130,15 @@ fn resize(observed: &Observed<'_>) -> Option<PodCondition> {
 }
 
 fn sandbox_ready(observed: &Observed<'_>) -> ConditionValue {
+    let is_true = sandbox_need(observed).is_none();
+    let is_on_crun = observed
+        .runtime
+        .sandbox()
+        .is_some_and(|sandbox| sandbox.is_on_crun);
     ConditionValue {
-        is_true: sandbox_need(observed).is_none(),
-        ..ConditionValue::default()
+        is_true,
+        reason: (is_true && is_on_crun).then_some("RunsOnCrun"),
+        message: None,
     }
 }
 

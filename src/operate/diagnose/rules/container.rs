@@ -6,7 +6,7 @@ use sampan_reasons::kubelet::{
 use serde_json::Value;
 
 use super::listening::{self, Listener};
-use super::{environment, kubectl, logs, service, suspects};
+use super::{crun, environment, kubectl, logs, service, suspects};
 use crate::facts::Query;
 use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, event_time, join, plain};
@@ -540,7 +540,10 @@ pub(super) fn cannot_start(reader: &Reader<'_>, pod: &Value) -> Outcome {
             .find_map(|prefix| Some(message.rsplit_once(prefix)?.1))
             .unwrap_or(message);
         // The runtime quotes the command, or a variable.
-        let cause = format!("{} cannot start: {}", container.title(), private(detail));
+        let mut cause = format!("{} cannot start: {}", container.title(), private(detail));
+        if ["StartError", "RunContainerError"].contains(&reason) {
+            cause.extend(crun::in_start_error(pod, detail));
+        }
         let finding = Finding::new(Layer::Container, cause, kubectl("describe", Kind::Pod, pod));
         let finding = finding.with(format!("{reason}: {message}"));
         Some(match logs::sign(detail) {

@@ -5,7 +5,7 @@ use sampan_types::keys;
 use sampan_util::text::shell_word;
 use serde_json::Value;
 
-use super::{dns, mounts, node, policy, rbac, service, suspects};
+use super::{crun, dns, mounts, node, policy, rbac, service, suspects};
 use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, join, plain};
 use crate::kind::Kind;
@@ -56,6 +56,11 @@ pub(super) fn explain(
     lines: &[&str],
     mut finding: Finding,
 ) -> Finding {
+    if let Some(clause) = crun::in_log(pod, lines) {
+        finding.listing.is_symptom = false;
+        finding.cause += &clause;
+        return finding;
+    }
     let mut recognized = lines
         .iter()
         .rev()

@@ -106,7 +106,7 @@ pub fn install(
         } else if previous_dir != data_dir {
             has_new_runtime = data_location::copy_runtime(&previous_dir, &data_dir, report)?;
         }
-        // dpkg holds its lock while our package's script runs. That package recommends crun itself.
+        // dpkg holds its lock while our package's script runs. That package only suggests crun, so the owner installs it.
         let requested = if caller.contains_key("DPKG_MAINTSCRIPT_NAME") {
             Some(DefaultRuntime::Runc)
         } else {

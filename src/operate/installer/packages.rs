@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use sampan_config::settings::DefaultRuntime;
 
 use crate::programs::{self, capture, command};
-use crate::runtime::PrivateRuntime;
 use crate::{Error, Manager, Report};
 
 /// Each program with its package.
@@ -30,14 +29,11 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 struct Effort {
     refreshes: bool,
     busy_timeout: Duration,
-    /// Whether it gives up when the package lists cannot be refreshed within a minute, as behind a firewall that drops packets.
-    is_optional: bool,
 }
 
 const REQUIRED: Effort = Effort {
     refreshes: true,
     busy_timeout: BUSY_TIMEOUT,
-    is_optional: false,
 };
 
 struct PackageManager {
@@ -90,15 +86,10 @@ pub fn ensure_runtime(
         });
     }
 
-    let wants_crun = match requested {
-        Some(runtime) => runtime == DefaultRuntime::Crun,
-        None => !PrivateRuntime::of(data_dir).has_run()?,
-    };
-    if wants_crun {
+    if requested == Some(DefaultRuntime::Crun) {
         let effort = Effort {
             refreshes: added.is_empty(),
             busy_timeout: OPTIONAL_BUSY_TIMEOUT,
-            is_optional: requested.is_none(),
         };
         match ensure(&[("crun", "crun")], Some(&private_bin), effort, report) {
             Ok(crun) => added.extend(crun),
@@ -155,14 +146,7 @@ fn ensure(
         .find(|manager| programs::find(manager.name, None).is_some())
         .ok_or_else(|| failed("found none of apt, apk, dnf, pacman and zypper".to_owned()))?;
     let run = |arguments: &str, packages: &[String]| {
-        // Unlike an installation, a refresh can be killed safely.
-        let is_limited = effort.is_optional && manager.refresh == Some(arguments);
-        let limit = if is_limited {
-            "timeout --verbose 60 "
-        } else {
-            ""
-        };
-        let mut command = command(&format!("{limit}{} {arguments}", manager.name));
+        let mut command = command(&format!("{} {arguments}", manager.name));
         capture(
             command
                 .args(packages)
@@ -178,11 +162,6 @@ fn ensure(
         .filter(|_| effort.refreshes)
         .map(|refresh| when_free(|| run(refresh, &[]), effort.busy_timeout, report))
     {
-        if effort.is_optional && output.contains("timeout: sending signal") {
-            return Err(failed(
-                "the package lists could not be refreshed within a minute".to_owned(),
-            ));
-        }
         // One broken repository fails the refresh, and may not be the one we need.
         report(format!(
             "warning: cannot refresh the package lists: {output}"

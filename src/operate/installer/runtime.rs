@@ -76,11 +76,6 @@ impl PrivateRuntime {
         disk::is_file(&path).ok()?.then_some((checksum, path))
     }
 
-    /// Whether a containerd has run here.
-    pub(crate) fn has_run(&self) -> Result<bool, Error> {
-        Ok(disk::exists(&self.agent_dir.join(STORE))?)
-    }
-
     /// Whether a containerd has run here, or the owner has put one into `bin`.
     pub(crate) fn is_chosen(&self) -> Result<bool, Error> {
         let signs = [STORE, "bin/containerd"].map(|name| self.agent_dir.join(name));

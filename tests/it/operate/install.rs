@@ -349,7 +349,7 @@ fn installs_an_openrc_service() {
 }
 
 #[test]
-fn crun_is_added_for_a_new_node_or_on_request_and_may_be_missing() {
+fn crun_is_added_only_on_request_and_may_be_missing() {
     const INSTALL: &str = "apt-get install -y -qq --no-install-recommends --no-remove crun";
     let machine = Machine::new("crun");
     machine.shell("rm /usr/local/sbin/crun");
@@ -367,17 +367,14 @@ fn crun_is_added_for_a_new_node_or_on_request_and_may_be_missing() {
         "echo 'E: Unable to locate package crun' >&2; exit 100",
     );
     assert!(!install("--default-runtime=runc").0);
-    let (is_tried, said) = install("--default-runtime=");
+    assert!(!install("--default-runtime=").0);
+    let (is_tried, said) = install("--default-runtime=crun");
     assert!(
         is_tried && said.contains("warning: Pods will run on runc"),
         "{said}"
     );
 
     machine.fake("apt-get", "");
-    machine.shell(&format!(
-        "install -D /dev/null {data}/agent/containerd/root/io.containerd.metadata.v1.bolt/meta.db"
-    ));
-    assert!(!install("--default-runtime=").0);
     assert!(install("--default-runtime=crun").0);
     let would = run(&mut machine.sampan(&["uninstall", "--dry-run"]));
     assert!(would.contains("kept: the packages crun"), "{would}");

@@ -223,7 +223,7 @@ impl<'lan> PoweredMachine<'lan> {
         });
     }
 
-    /// A command on the machine. Of the test's environment it inherits only `PATH`.
+    /// A command on the machine. Of the test's environment it inherits only `PATH` and the choice of the runtime.
     pub fn command(&self, program: &str) -> Command {
         let (tools, path) = (tools(), std::env::var("PATH").unwrap());
         let namespaces = [
@@ -242,6 +242,9 @@ impl<'lan> PoweredMachine<'lan> {
                 format!("{}/bin:/usr/local/bin:{path}", tools.display()),
             )
             .env("HOME", "/var/lib");
+        if super::on_crun() {
+            command.env("SAMPAN_DEFAULT_RUNTIME", "crun");
+        }
         command
     }
 

@@ -61,6 +61,9 @@ impl Sampan {
         let logs = folder.join("logs/pods");
         let faults = folder.join("faults");
         std::fs::create_dir_all(&faults).unwrap();
+        if folder.join(MAY_USE_RUNC).exists() {
+            command.env_remove("SAMPAN_DEFAULT_RUNTIME");
+        }
         let child = command
             .env("SAMPAN_FAULTS", faults)
             .arg(role)

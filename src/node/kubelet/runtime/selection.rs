@@ -91,7 +91,6 @@ fn may_confine_crun(profiles: &Path) -> bool {
 }
 
 impl RuntimeSelector {
-    /// Must be called before containerd first runs on this node, because its store marks an existing node.
     pub(super) fn load(agent_dir: &Path, requested: Option<OciRuntime>) -> Self {
         let stored = Record::read(agent_dir).inspect_err(|error| {
             tracing::warn!(%error, "cannot read the choice of the default runtime; using runc unless --default-runtime is set");
@@ -99,11 +98,7 @@ impl RuntimeSelector {
         let may_write = stored.is_ok();
         let stored = stored.ok().flatten();
 
-        let store = agent_dir.join("containerd/root/io.containerd.metadata.v1.bolt/meta.db");
-        let is_new_node = may_write && matches!(disk::exists(&store), Ok(false));
-        let mut record = stored
-            .clone()
-            .unwrap_or_else(|| Record::new(is_new_node, requested));
+        let mut record = stored.clone().unwrap_or_else(|| Record::new(requested));
         record.requested = requested;
         Self {
             agent_dir: agent_dir.to_owned(),
@@ -232,9 +227,8 @@ impl RuntimeSelector {
 
     /// Changes the state, and logs and stores a record that differs from the stored one.
     fn update(&self, change: impl FnOnce(&mut State)) {
-        let (mut changed, mut was_crun) = (None, false);
+        let mut changed = None;
         self.state.send_modify(|state| {
-            was_crun = state.record.status.is_crun();
             change(state);
             if state.stored.as_ref() != Some(&state.record) {
                 state.stored = Some(state.record.clone());
@@ -246,7 +240,7 @@ impl RuntimeSelector {
         };
 
         let status = &record.status;
-        if record.is_request_unmet() || (was_crun && matches!(status, Status::Failed(_))) {
+        if record.is_request_unmet() {
             tracing::warn!("new Pods run on runc, because {status}");
         } else if *status != Status::Pending {
             tracing::info!("new Pods run on {}, because {status}", status.runtime());
@@ -307,9 +301,8 @@ mod tests {
         }
 
         fn start(&self) -> RuntimeSelector {
-            let selector = RuntimeSelector::load(&self.0, None);
+            let selector = RuntimeSelector::load(&self.0, Some(OciRuntime::Crun));
             selector.observe(&binaries::find(&self.0.join("bin"), "").unwrap());
-            self.write("containerd/root/io.containerd.metadata.v1.bolt/meta.db", "");
             selector
         }
     }
@@ -395,11 +388,11 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_cannot_be_read_means_runc_and_stays() {
+    fn a_record_that_cannot_be_read_stays() {
         for content in ["{\"form", r#"{"format": 2}"#] {
             let agent = Agent::new("damaged");
             agent.write("default-runtime.json", content);
-            assert!(agent.start().avoids_crun());
+            assert!(agent.start().state.borrow().is_trial_due);
             let kept = std::fs::read_to_string(Record::path(&agent.0));
             assert_eq!(kept.unwrap(), content);
         }

@@ -85,7 +85,7 @@ fn a_node_takes_crun_where_it_works_and_falls_back_to_runc() {
     let name_server = format!("nameserver {}\n", outside.address);
     fs::write(scratch.path().join("resolv.conf"), name_server).unwrap();
     let dns = resolv_conf(&scratch);
-    let server = Node::launch(&scratch, &itself, &[&dns]);
+    let server = Node::launch(&scratch, &itself, &[&dns, "--default-runtime=crun"]);
     let mut node = Node {
         server,
         itself,
@@ -94,7 +94,7 @@ fn a_node_takes_crun_where_it_works_and_falls_back_to_runc() {
     };
     node.wait_ready();
 
-    // A new node takes crun, and its Pods share a shim unless they name the class.
+    // A node takes crun on request, and its Pods share a shim unless they name the class.
     let scene = Scene::new(&node, "crun");
     start_on(&scene, "first", "", "crun");
     start_on(&scene, "kept", "", "crun");
@@ -127,18 +127,20 @@ fn a_node_takes_crun_where_it_works_and_falls_back_to_runc() {
     check_says(&node, &["ok: new Pods run on crun"]);
     let namespace = scene.leave();
 
-    // Without the record, it is a node of an earlier release.
+    // Without the request, new Pods get runc, although crun has passed its trial.
     node.server.terminate();
-    fs::remove_file(node.server.data_dir.join("agent/default-runtime.json")).unwrap();
     node.server = Node::launch(&node.scratch, &node.itself, &[&dns]);
     node.wait_ready();
     let scene = Scene::resume(&node, namespace);
     start_on(&scene, "old", "", "runc");
     check_says(
         &node,
-        &["ok: new Pods run on runc, because this node began with it"],
+        &["ok: new Pods run on runc, because it is the default"],
     );
     assert_ne!(shim(&scene, "old"), shim(&scene, "kept"));
+    let reason = r#"{.status.conditions[?(@.type=="PodReadyToStartContainers")].reason}"#;
+    let reasons = ["pod/kept", "pod/old"].map(|pod| scene.field(pod, reason));
+    assert_eq!(reasons, ["RunsOnCrun", ""]);
     let old = copies(&scene, "old");
     let namespace = scene.leave();
 

@@ -33,8 +33,9 @@ pub(super) struct Setup {
 #[serde(rename_all = "camelCase")]
 pub enum Status {
     RuncRequested,
-    /// The node ran containers before crun could be the default, or began with `--default-runtime=runc`.
-    ExistingNode,
+    /// `--default-runtime` is not set.
+    #[serde(rename = "existingNode")]
+    NotRequested,
     NotInstalled,
     Pending,
     /// The trial says nothing about crun, and is repeated.
@@ -63,9 +64,7 @@ impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RuncRequested => f.write_str("--default-runtime=runc is set"),
-            Self::ExistingNode => f.write_str(
-                "this node began with it. crun starts Pods faster: sudo sampan install --default-runtime=crun",
-            ),
+            Self::NotRequested => f.write_str("it is the default"),
             Self::NotInstalled => f.write_str("crun is not installed"),
             Self::Pending => f.write_str("the trial of crun has not finished"),
             Self::Inconclusive(why) => write!(f, "crun cannot be tried yet: {why}"),
@@ -79,24 +78,20 @@ impl fmt::Display for Status {
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     format: u64,
-    /// What the node prefers without `--default-runtime`. It is set once, before containerd first runs.
+    /// What 0.7.0 prefers without `--default-runtime`. Only that release reads it, after a downgrade.
     initial: OciRuntime,
     /// `--default-runtime` at the last start.
     pub(super) requested: Option<OciRuntime>,
-    /// `None` unless crun is preferred and installed.
+    /// `None` unless crun is requested and installed.
     pub(super) setup: Option<Setup>,
     pub status: Status,
 }
 
 impl Record {
-    pub(super) fn new(is_new_node: bool, requested: Option<OciRuntime>) -> Self {
+    pub(super) fn new(requested: Option<OciRuntime>) -> Self {
         Self {
             format: FORMAT,
-            initial: if is_new_node {
-                requested.unwrap_or(OciRuntime::Crun)
-            } else {
-                OciRuntime::Runc
-            },
+            initial: OciRuntime::Runc,
             requested,
             setup: None,
             status: Status::Pending,
@@ -118,13 +113,12 @@ impl Record {
     }
 
     pub(super) fn prefers_crun(&self) -> bool {
-        self.requested.unwrap_or(self.initial) == OciRuntime::Crun
+        self.requested == Some(OciRuntime::Crun)
     }
 
     /// Whether the owner has requested crun and does not get it.
     pub fn is_request_unmet(&self) -> bool {
-        self.requested == Some(OciRuntime::Crun)
-            && !matches!(self.status, Status::Passed(_) | Status::Pending)
+        self.prefers_crun() && !matches!(self.status, Status::Passed(_) | Status::Pending)
     }
 
     /// The record for the machine as it is now. `setup` is `None` if crun is not installed.
@@ -133,7 +127,7 @@ impl Record {
         let status = if self.requested == Some(OciRuntime::Runc) {
             Status::RuncRequested
         } else if !self.prefers_crun() {
-            Status::ExistingNode
+            Status::NotRequested
         } else if setup.is_none() {
             Status::NotInstalled
         } else if setup == self.setup {
@@ -148,9 +142,9 @@ impl Record {
         }
     }
 
-    /// Whether a start of containerd is followed by a trial. A failed one is repeated only for an owner who requests crun.
+    /// Whether a start of containerd is followed by a trial. A failed one is repeated.
     pub(super) fn needs_trial(&self) -> bool {
-        self.status.is_undecided() || (self.setup.is_some() && self.is_request_unmet())
+        self.setup.is_some() && !self.status.is_crun()
     }
 }
 
@@ -162,34 +156,47 @@ mod tests {
 
     const FORMAT_1: &str = r#"{"format":1,"initial":"crun","requested":null,"setup":{"containerd":[[1,2,3],[4,5,6]],"crun":[7,8,9],"kernel":"6.12","cgroups":["cgroup2"]},"status":{"passed":"1.21"}}"#;
 
-    fn passed() -> Record {
+    /// As 0.7.0 wrote it on a new node, whose owner never requested crun.
+    fn stored() -> Record {
         disk::parse_record("fixture", FORMAT_1, FORMAT).unwrap()
+    }
+
+    fn passed() -> Record {
+        Record {
+            requested: Some(Crun),
+            ..stored()
+        }
     }
 
     #[test]
     fn format_1_is_read_and_written() {
-        assert_eq!(passed().status, Status::Passed("1.21".to_owned()));
-        assert_eq!(serde_json::to_string(&passed()).unwrap(), FORMAT_1);
+        assert_eq!(stored().status, Status::Passed("1.21".to_owned()));
+        assert_eq!(serde_json::to_string(&stored()).unwrap(), FORMAT_1);
     }
 
     #[test]
-    fn only_a_new_node_or_a_request_leads_to_a_trial() {
-        // Whether the node is new, the option at its first start and now, whether crun is installed.
-        for (is_new, first, now, has_crun, expected) in [
-            (true, None, None, true, Status::Pending),
-            (true, None, None, false, Status::NotInstalled),
-            (true, None, Some(Runc), true, Status::RuncRequested),
-            (true, Some(Runc), None, true, Status::ExistingNode),
-            (false, None, None, true, Status::ExistingNode),
-            (false, None, Some(Crun), true, Status::Pending),
-            (false, None, Some(Crun), false, Status::NotInstalled),
-            (false, Some(Crun), None, true, Status::ExistingNode),
+    fn a_node_that_got_crun_unasked_returns_to_runc() {
+        let upgraded = stored().with_setup(stored().setup);
+        assert_eq!(upgraded.status.runtime(), "runc");
+        assert!(!upgraded.needs_trial() && !upgraded.is_request_unmet());
+
+        // The name that 0.7.0 reads after a downgrade.
+        let json = serde_json::to_value(&upgraded).unwrap();
+        assert_eq!(json["status"], "existingNode");
+    }
+
+    #[test]
+    fn only_a_request_leads_to_a_trial() {
+        for (requested, has_crun, expected) in [
+            (None, true, Status::NotRequested),
+            (None, false, Status::NotRequested),
+            (Some(Runc), true, Status::RuncRequested),
+            (Some(Crun), true, Status::Pending),
+            (Some(Crun), false, Status::NotInstalled),
         ] {
-            let mut record = Record::new(is_new, first);
-            record.requested = now;
-            let record = record.with_setup(passed().setup.filter(|_| has_crun));
+            let record = Record::new(requested).with_setup(passed().setup.filter(|_| has_crun));
             assert_eq!(record.needs_trial(), expected == Status::Pending);
-            assert_eq!(record.status, expected, "{is_new} {first:?} {now:?}");
+            assert_eq!(record.status, expected, "{requested:?}");
             assert_eq!(record.status.runtime(), "runc");
         }
     }
@@ -214,20 +221,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_trial_is_repeated_and_a_failed_one_only_on_request() {
-        for (status, requested, is_repeated) in [
-            (Status::Pending, None, true),
-            (Status::Inconclusive(String::new()), None, true),
-            (Status::Failed(String::new()), None, false),
-            (Status::Failed(String::new()), Some(Crun), true),
+    fn an_unfinished_or_failed_trial_is_repeated() {
+        for status in [
+            Status::Pending,
+            Status::Inconclusive(String::new()),
+            Status::Failed(String::new()),
         ] {
-            let record = Record {
-                status,
-                requested,
-                ..passed()
-            };
+            let record = Record { status, ..passed() };
             let restarted = record.with_setup(passed().setup);
-            assert_eq!(restarted.needs_trial(), is_repeated, "{record:?}");
+            assert!(restarted.needs_trial(), "{record:?}");
             assert!(!restarted.status.is_crun());
         }
     }

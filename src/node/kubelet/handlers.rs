@@ -3,8 +3,9 @@
 //! Error messages match upstream's HTTP client and dialer, since users search for them.
 
 use http::uri::Authority;
-use http::{Method, Request, StatusCode};
+use http::{Method, Request, Response};
 use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -17,7 +18,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 const MAX_BODY: usize = 10 << 10;
 const MAX_OUTPUT: usize = 10 << 10;
@@ -156,26 +157,38 @@ impl Handlers {
         Ok(Self { http, runtime })
     }
 
-    /// A probe: 200 to 399 is success.
+    /// A probe: 200 to 399 is success. As upstream, a body that cannot be read makes the result unknown, not a failure.
     pub async fn probe_http(&self, call: &HttpCall, limit: Duration) -> ProbeOutcome {
         let url = call.url();
-        match timeout(limit, self.follow(call, PROBE_AGENT)).await {
-            Ok(Ok((status, _))) if status.is_success() => ProbeOutcome::Success,
-            Ok(Ok((status, body))) if status.is_redirection() => {
+        let deadline = Instant::now() + limit;
+        let response = match timeout_at(deadline, self.follow(call, PROBE_AGENT)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => return ProbeOutcome::Failure(format!("Get {url:?}: {error}")),
+            Err(_) => {
+                return ProbeOutcome::Failure(format!(
+                    "Get {url:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
+                ));
+            }
+        };
+
+        let status = response.status();
+        match timeout_at(deadline, read_body(response)).await {
+            Err(_) => ProbeOutcome::Error(
+                "context deadline exceeded (Client.Timeout or context cancellation while reading body)".to_owned(),
+            ),
+            Ok(None) => ProbeOutcome::Error("unexpected EOF".to_owned()),
+            Ok(Some(_)) if status.is_success() => ProbeOutcome::Success,
+            Ok(Some(body)) if status.is_redirection() => {
                 ProbeOutcome::Warning(format!("Probe terminated redirects, Response body: {body}"))
             }
-            Ok(Ok((status, _))) => ProbeOutcome::Failure(PROBE_STATUS.format([&status.as_u16()])),
-            Ok(Err(error)) => ProbeOutcome::Failure(format!("Get {url:?}: {error}")),
-            Err(_) => ProbeOutcome::Failure(format!(
-                "Get {url:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
-            )),
+            Ok(Some(_)) => ProbeOutcome::Failure(PROBE_STATUS.format([&status.as_u16()])),
         }
     }
 
-    /// A hook has run once it gets a response, whatever the status. As upstream, it falls back from HTTPS to HTTP for
+    /// A hook has run once it gets a response, whatever its status and body. As upstream, it falls back from HTTPS to HTTP for
     /// manifests from the time when the scheme of hooks was ignored.
     pub async fn hook_http(&self, call: &HttpCall) -> Result<(), String> {
-        let Err(error) = self.follow(call, HOOK_AGENT).await else {
+        let Err(error) = self.send_hook(call).await else {
             return Ok(());
         };
         // How rustls reports a peer that does not speak TLS.
@@ -187,34 +200,40 @@ impl Handlers {
             plain
                 .headers
                 .retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
-            if self.follow(&plain, HOOK_AGENT).await.is_ok() {
+            if self.send_hook(&plain).await.is_ok() {
                 return Ok(());
             }
         }
         Err(format!("Get {:?}: {error}", call.url()))
     }
 
+    /// Waits for the body too: an app may send its headers first, and then do the hook's work.
+    async fn send_hook(&self, call: &HttpCall) -> Result<(), String> {
+        read_body(self.follow(call, HOOK_AGENT).await?).await;
+        Ok(())
+    }
+
     /// Follows redirects on the same host; a redirect to another host is returned as the response.
-    async fn follow(&self, call: &HttpCall, agent: &str) -> Result<(StatusCode, String), String> {
+    async fn follow(&self, call: &HttpCall, agent: &str) -> Result<Response<Incoming>, String> {
         let mut call = call.clone();
         for _ in 0..MAX_REDIRECTS {
-            let (status, location, body) = self.once(&call, agent).await?;
-            let next = location
-                .filter(|_| matches!(status.as_u16(), 301..=303 | 307 | 308))
-                .and_then(|location| redirected(&call, &location));
+            let response = self.once(&call, agent).await?;
+            let next = response
+                .headers()
+                .get(http::header::LOCATION)
+                .filter(|_| matches!(response.status().as_u16(), 301..=303 | 307 | 308))
+                .and_then(|location| {
+                    redirected(&call, &String::from_utf8_lossy(location.as_bytes()))
+                });
             match next {
                 Some(next) => call = next,
-                None => return Ok((status, body)),
+                None => return Ok(response),
             }
         }
         Err("stopped after 10 redirects".to_owned())
     }
 
-    async fn once(
-        &self,
-        call: &HttpCall,
-        agent: &str,
-    ) -> Result<(StatusCode, Option<String>, String), String> {
+    async fn once(&self, call: &HttpCall, agent: &str) -> Result<Response<Incoming>, String> {
         let mut builder = Request::builder().method(Method::GET).uri(call.url());
         let given = |name: &str| {
             call.headers
@@ -239,26 +258,8 @@ impl Handlers {
         let request = builder
             .body(sampan_net::empty())
             .map_err(|e| e.to_string())?;
-        let response = self
-            .http
-            .send_upgradable(request)
-            .await
-            .map_err(|e| connection_error(&e))?;
-        let (parts, mut body) = response.into_parts();
-        let location = parts
-            .headers
-            .get(http::header::LOCATION)
-            .map(|location| String::from_utf8_lossy(location.as_bytes()).into_owned());
-        let mut bytes = Vec::new();
-        while bytes.len() < MAX_BODY
-            && let Some(frame) = body.frame().await
-        {
-            let frame = frame.map_err(|_| "unexpected EOF".to_owned())?;
-            bytes.extend(frame.into_data().unwrap_or_default());
-        }
-        bytes.truncate(MAX_BODY);
-        let body = String::from_utf8_lossy(&bytes).into_owned();
-        Ok((parts.status, location, body))
+        let response = self.http.send_upgradable(request).await;
+        response.map_err(|error| connection_error(&error))
     }
 
     pub async fn probe_tcp(&self, host: &str, port: u16, limit: Duration) -> ProbeOutcome {
@@ -322,6 +323,31 @@ impl Handlers {
             String::from_utf8_lossy(&output).into_owned(),
         ))
     }
+}
+
+/// The start of a response's body; `None` if it ends before the length that it has announced.
+async fn read_body(response: Response<Incoming>) -> Option<String> {
+    let (head, mut body) = response.into_parts();
+    let announces_length = [
+        http::header::CONTENT_LENGTH,
+        http::header::TRANSFER_ENCODING,
+    ]
+    .iter()
+    .any(|name| head.headers.contains_key(name));
+
+    let mut bytes = Vec::new();
+    while bytes.len() < MAX_BODY
+        && let Some(frame) = body.frame().await
+    {
+        match frame {
+            Ok(frame) => bytes.extend(frame.into_data().unwrap_or_default()),
+            Err(_) if announces_length => return None,
+            // It ends with its connection. Many servers close that without TLS's closing alert.
+            Err(_) => break,
+        }
+    }
+    bytes.truncate(MAX_BODY);
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Resolves a `Location` against the request (RFC 3986); `None` if it leads to another host.
@@ -513,5 +539,51 @@ mod tests {
         );
         assert_eq!(handlers.hook_http(&with("HTTP")).await, Ok(()));
         assert_eq!(handlers.hook_http(&with("HTTPS")).await, Ok(()));
+    }
+
+    /// Sends `response` to each client, and then closes the connection with a reset or keeps it open.
+    async fn server(response: &'static str, is_reset: bool) -> HttpCall {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            let mut open = Vec::new();
+            while let Ok((mut stream, _)) = listener.accept().await {
+                // The kernel resets a connection that is closed with unread data.
+                stream.read_exact(&mut [0; 1]).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
+                if !is_reset {
+                    open.push(stream);
+                }
+            }
+        });
+        call(json!({"port": port, "host": "127.0.0.1"})).unwrap()
+    }
+
+    #[tokio::test]
+    async fn trouble_with_the_body_fails_neither_a_probe_nor_a_hook() {
+        const SHORT: &str = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok";
+        sampan_net::install_crypto_provider();
+        let handlers =
+            Handlers::new(Runtime::new(sampan_cri::connect_lazy("/nowhere".as_ref()))).unwrap();
+        let limit = Duration::from_secs(60);
+
+        let without_length = server("HTTP/1.0 200 OK\r\n\r\nok", true).await;
+        assert_eq!(
+            handlers.probe_http(&without_length, limit).await,
+            ProbeOutcome::Success
+        );
+
+        let cut = server(SHORT, true).await;
+        let unknown = ProbeOutcome::Error("unexpected EOF".to_owned());
+        assert_eq!(handlers.probe_http(&cut, limit).await, unknown);
+        assert_eq!(handlers.hook_http(&cut).await, Ok(()));
+
+        let slow = server(SHORT, false).await;
+        let outcome = handlers.probe_http(&slow, Duration::from_secs(2)).await;
+        assert!(
+            matches!(&outcome, ProbeOutcome::Error(text) if text.contains("reading body")),
+            "{outcome:?}"
+        );
     }
 }

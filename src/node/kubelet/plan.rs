@@ -101,8 +101,8 @@ pub struct Observed<'a> {
     pub probes: &'a HashMap<String, ProbeState>,
     pub failures: &'a HashMap<String, StartFailure>,
     pub crashes: &'a Backoff,
-    /// Ids of containers killed because their definition changed.
-    pub redefined: &'a HashSet<String>,
+    /// Ids of the runs that were killed to be started again, whatever their exit code.
+    pub killed_for_restart: &'a HashSet<String>,
     /// The host devices that a new run would get, by container name.
     pub devices: &'a HashMap<String, DeviceKeys>,
     /// The resources applied to each container run, by id.
@@ -151,8 +151,8 @@ pub enum Action {
         name: String,
         message: String,
         grace: i64,
-        /// The kill is due to a changed definition.
-        redefined: bool,
+        /// The container is to start again, whatever its exit code.
+        restarts: bool,
     },
     /// Resize these running containers in place.
     Resize(Vec<String>),
@@ -321,7 +321,7 @@ fn stop_everything(observed: &Observed<'_>, plan: &mut Plan) -> bool {
                 name: instance.name.clone(),
                 message: format!("Stopping container {}", instance.name),
                 grace,
-                redefined: false,
+                restarts: false,
             });
         }
     }

@@ -50,6 +50,11 @@ impl ContainerRun {
         matches!(self.state, RunState::Running | RunState::Unknown)
     }
 
+    /// When an exited run ended; the runtime may not know.
+    pub fn ended_at(&self) -> Timestamp {
+        self.finished_at.unwrap_or(self.created_at)
+    }
+
     pub fn has_failed(&self) -> bool {
         self.state == RunState::Exited && self.exit_code != 0
     }
@@ -110,6 +115,12 @@ impl PodRuntime {
 
     pub fn runs<'a>(&'a self, container: &'a str) -> impl Iterator<Item = &'a ContainerRun> {
         self.instances.iter().filter(move |i| i.name == container)
+    }
+
+    /// The runs of a container that have exited, newest first.
+    pub fn exits<'a>(&'a self, container: &'a str) -> impl Iterator<Item = &'a ContainerRun> {
+        self.runs(container)
+            .filter(|run| run.state == RunState::Exited)
     }
 
     pub fn live(&self) -> impl Iterator<Item = &ContainerRun> {

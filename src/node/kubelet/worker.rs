@@ -643,10 +643,10 @@ impl Worker {
                 name,
                 message,
                 grace,
-                redefined,
+                restarts,
             } => {
-                if redefined {
-                    self.memory.redefined.insert(id.clone());
+                if restarts {
+                    self.memory.killed_for_restart.insert(id.clone());
                 }
                 self.memory.exit_context.killed.insert(id.clone());
                 let before = self.memory.busy.killing.insert(id.clone(), grace);

@@ -89,14 +89,17 @@ pub fn ephemeral_needs_start(observed: &Observed<'_>, name: &str) -> bool {
 
 /// When a container that should restart may do so; `None` if it may now.
 pub fn in_crash_backoff(observed: &Observed<'_>, name: &str) -> Option<Timestamp> {
-    let exited = observed
-        .runtime
-        .runs(name)
-        .find(|i| i.state == RunState::Exited)?;
-    let since = exited.finished_at.unwrap_or(exited.created_at);
-    let container = pod::find_container(observed.pod, name)?.1;
-    let key = crash_key(&container);
-    observed.crashes.until(&key, since, observed.now)
+    let key = crash_key(&pod::find_container(observed.pod, name)?.1);
+    let mut exits = observed.runtime.exits(name);
+    let last = exits.next()?;
+
+    // Upstream decides on such a restart while the run still lives, so the back-off counts from the exit before it.
+    if observed.killed_for_restart.contains(&last.id) {
+        observed
+            .crashes
+            .until(&key, exits.next()?.ended_at(), last.ended_at())?;
+    }
+    observed.crashes.until(&key, last.ended_at(), observed.now)
 }
 
 /// The back-off key. It includes the container hash, so a changed image resets the back-off.
@@ -161,7 +164,7 @@ pub fn needs_start(observed: &Observed<'_>, container: &Container) -> bool {
         RunState::Running => false,
         RunState::Created | RunState::Unknown => true,
         RunState::Exited => {
-            observed.redefined.contains(&latest.id)
+            observed.killed_for_restart.contains(&latest.id)
                 || pod::restarts_after(container, pod::spec(observed.pod), latest.exit_code)
         }
     }
@@ -226,7 +229,7 @@ fn plan_resize(
                 name: container.name.clone(),
                 message: format!("Container {} resize requires restart", container.name),
                 grace: stop::termination_grace(observed.pod),
-                redefined: true,
+                restarts: true,
             };
             push_kill(observed, changes, action);
         }
@@ -280,7 +283,7 @@ fn kill_running(
         name: name.clone(),
         message,
         grace: stop::probe_grace(observed.pod, probe),
-        redefined,
+        restarts: comes_back,
     };
     Some((action, comes_back))
 }
@@ -301,7 +304,7 @@ fn kill_unknown(observed: &Observed<'_>, instance: &ContainerRun, what: &str) ->
         name: instance.name.clone(),
         message: format!("{what} is in \"unknown\" state, try killing it before restart"),
         grace: stop::termination_grace(observed.pod),
-        redefined: false,
+        restarts: false,
     }
 }
 

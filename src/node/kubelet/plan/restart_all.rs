@@ -49,7 +49,7 @@ pub(super) fn plan(observed: &Observed<'_>, trigger: &ContainerRun, plan: &mut P
                 name: run.name.clone(),
                 message: format!("Stopping container {} to restart all containers", run.name),
                 grace: MINIMUM_GRACE,
-                redefined: false,
+                restarts: false,
             },
             false => Action::RemoveContainer(run.id.clone()),
         });

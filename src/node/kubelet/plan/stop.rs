@@ -140,7 +140,7 @@ fn kill(observed: &Observed<'_>, instance: &ContainerRun, stop: &Stop, plan: &mu
         name: instance.name.clone(),
         message: format!("Stopping container {}", instance.name),
         grace,
-        redefined: false,
+        restarts: false,
     });
 }
 

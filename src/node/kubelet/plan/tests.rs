@@ -198,7 +198,7 @@ fn a_changed_image_restarts_the_container() {
     world.pod.spec.as_mut().unwrap().containers[0].image = Some("x:2".into());
     assert_eq!(world.actions(), "kill a in 30s");
     world.runtime.instances[0].state = Exited;
-    world.redefined.insert("a-0".into());
+    world.killed_for_restart.insert("a-0".into());
     assert_eq!(world.actions(), "start a");
 }
 
@@ -346,4 +346,38 @@ fn a_sidecar_outlives_a_container_that_is_just_starting() {
         .deleted(30);
     world.busy.starting = ["a".to_owned()].into();
     assert_eq!(world.actions(), "cancel start");
+}
+
+#[test]
+fn a_container_that_was_killed_for_a_restart_starts_again_whatever_its_exit_code() {
+    let failed = ProbeState {
+        liveness: Some(false),
+        ..ProbeState::default()
+    };
+    // The policy, and the image that replaces a failing probe as the cause of the kill.
+    for (policy, new_image) in [
+        ("OnFailure", None),
+        ("OnFailure", Some("x:2")),
+        ("Never", Some("x:2")),
+    ] {
+        let spec = json!({"restartPolicy": policy, "containers": [{"name": "a", "image": "x", "livenessProbe": {}}]});
+        let mut world = World::new(spec).with_sandbox().run("a", Running, 0);
+        if let Some(image) = new_image {
+            world.pod.spec.as_mut().unwrap().containers[0].image = Some(image.into());
+        } else {
+            world.probes.insert("a-0".into(), failed);
+        }
+        assert!(matches!(
+            world.plan().actions[..],
+            [Action::Kill { restarts: true, .. }]
+        ));
+
+        world.killed_for_restart.insert("a-0".into());
+        world.runtime.instances[0].state = Exited;
+        assert_eq!(world.actions(), "start a", "{policy}");
+        assert_eq!(world.plan().status.phase.as_deref(), Some("Running"));
+
+        // The next run's own end counts.
+        assert_eq!(world.run("a", Exited, 0).actions(), "stop sandbox s0");
+    }
 }

@@ -91,10 +91,18 @@ fn tally(observed: &Observed<'_>, status: &PodStatus) -> Tally {
     }
     let regular = status.container_statuses.as_deref().unwrap_or_default();
     for container in &spec.containers {
-        let restarts = |code| pod::restarts_after(container, spec, code);
+        let restarts = |code| {
+            is_being_replaced(observed, container) || pod::restarts_after(container, spec, code)
+        };
         tally.regular(find(regular, container), restarts);
     }
     tally
+}
+
+/// Whether the container's last exit was a kill for a restart, which says nothing about its result.
+fn is_being_replaced(observed: &Observed<'_>, container: &Container) -> bool {
+    let last = observed.runtime.exits(&container.name).next();
+    last.is_some_and(|run| observed.killed_for_restart.contains(&run.id))
 }
 
 fn find<'a>(rows: &'a [ContainerStatus], container: &Container) -> Option<&'a ContainerStatus> {

@@ -11,7 +11,7 @@ use crate::plan::{InFlightWork, Observed, ProbeState, StartFailure, Verdict, cra
 use crate::pod::{self, WatchedVersion};
 use crate::probes::ProbeKind;
 use crate::runtime::selection::RuntimeSelector;
-use crate::state::{ContainerRun, RunState};
+use crate::state::ContainerRun;
 use crate::status::CrashLoopDelay;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -47,7 +47,7 @@ pub(super) struct WorkerState {
     pub announced: HashMap<String, Timestamp>,
     /// A `NetworkNotReady` event has been recorded.
     pub network_announced: bool,
-    pub redefined: HashSet<String>,
+    pub killed_for_restart: HashSet<String>,
     pub devices: PresentDevices,
     pub resize: ResizeState,
     pub objects: Option<Arc<PodObjects>>,
@@ -104,7 +104,7 @@ impl WorkerState {
             probes: &self.probes,
             failures: &self.failures,
             crashes: &self.crashes,
-            redefined: &self.redefined,
+            killed_for_restart: &self.killed_for_restart,
             devices: &self.devices,
             actuated: &self.resize.containers,
             inherited: &self.resize.inherited,
@@ -253,6 +253,8 @@ impl WorkerState {
             .retain(|id, _| state.instances.iter().any(|i| i.id == *id));
         self.probes
             .retain(|id, _| state.instances.iter().any(|i| i.id == *id));
+        self.killed_for_restart
+            .retain(|id| state.instances.iter().any(|run| run.id == *id));
         self.end_failures.retain(|id, _| {
             let is_sandbox = state.sandboxes.iter().any(|s| s.id == *id);
             is_sandbox || state.instances.iter().any(|i| i.id == *id)
@@ -311,15 +313,19 @@ impl WorkerState {
     /// Each restart of a container that ended makes the next one wait longer.
     pub fn record_restarts(&mut self, names: &[String], now: Timestamp) {
         for name in names {
-            let mut runs = self.observer.state.runs(name);
-            let Some(exited) = runs.find(|i| i.state == RunState::Exited) else {
+            let mut exits = self.observer.state.exits(name);
+            let Some(exited) = exits.next() else {
                 continue;
             };
+            // As upstream, the kill of a first run begins no back-off.
+            if self.killed_for_restart.contains(&exited.id) && exits.next().is_none() {
+                continue;
+            }
             let Some((_, container)) = pod::find_container(&self.pod, name) else {
                 continue;
             };
-            let at = exited.finished_at.unwrap_or(exited.created_at);
-            self.crashes.advance(&crash_key(&container), at, now);
+            self.crashes
+                .advance(&crash_key(&container), exited.ended_at(), now);
         }
     }
 }
@@ -330,6 +336,7 @@ mod tests {
     use super::*;
     use crate::fixture::{instance, pod_of};
     use crate::plan::plan_pod;
+    use crate::state::RunState;
     use serde_json::json;
 
     /// The agent was started anew while a sidecar ran, and the container beside it has crashed.
@@ -424,5 +431,32 @@ mod tests {
         memory.volumes.phase = crate::plan::VolumePhase::Mounted;
         memory.accept_pod(with_limit("2Gi"));
         assert_eq!(memory.volumes.phase, crate::plan::VolumePhase::Stale);
+    }
+
+    #[test]
+    fn runs_that_outlast_the_back_off_restart_at_once_after_a_kill() {
+        for (seconds, expected) in [(15, [0, 0, 0, 20]), (3, [0, 0, 10, 20]), (50, [0; 4])] {
+            let pod = pod_of(json!({"containers": [{"name": "a"}]}));
+            let mut memory = WorkerState::new(Arc::new(pod), false);
+            let mut now = Timestamp::UNIX_EPOCH;
+            let pauses = [0, 1, 2, 3].map(|count| {
+                now += jiff::SignedDuration::from_secs(seconds);
+                let run = ContainerRun {
+                    name: "a".to_owned(),
+                    restart_count: count,
+                    finished_at: Some(now),
+                    ..instance(&count.to_string(), RunState::Exited)
+                };
+                memory.killed_for_restart.insert(run.id.clone());
+                memory.observer.state.put_instance(run);
+
+                let killed_at = now;
+                now = crate::plan::in_crash_backoff(&memory.observed(&[], true, now), "a")
+                    .unwrap_or(now);
+                memory.record_restarts(&["a".to_owned()], now);
+                now.duration_since(killed_at).as_secs()
+            });
+            assert_eq!(pauses, expected, "runs of {seconds} s");
+        }
     }
 }

@@ -57,7 +57,8 @@ async fn stop_pod(context: &Arc<Context>, view: &PodView, limit: Duration) {
             name: run.name.clone(),
             message: format!("Stopping container {}: the node is shutting down", run.name),
             grace: grace - start.elapsed().as_secs().cast_signed(),
-            is_under_way: false,
+            pod_ip: view.status.pod_ip.clone().unwrap_or_default(),
+            has_hook_begun: false,
             failures: 0,
         })
     };

@@ -80,6 +80,8 @@ pub struct InFlightWork {
     pub starting: HashSet<String>,
     /// Container ids being stopped and the grace they were given.
     pub killing: HashMap<String, i64>,
+    /// Ids of the sidecars whose `preStop` hook began ahead of their kill, and whether it still runs.
+    pub pre_stop_hooks: HashMap<String, bool>,
     pub stopping_sandboxes: HashSet<String>,
     pub removing: HashSet<String>,
     pub resizing: bool,
@@ -154,6 +156,12 @@ pub enum Action {
         /// The container is to start again, whatever its exit code.
         restarts: bool,
     },
+    /// Run the `preStop` hook of a sidecar whose kill has to wait for other containers.
+    PreStop {
+        id: String,
+        name: String,
+        grace: i64,
+    },
     /// Resize these running containers in place.
     Resize(Vec<String>),
     StopSandbox(String),
@@ -180,6 +188,7 @@ impl fmt::Display for Action {
             Self::Start(names) => write!(f, "start {}", names.join(",")),
             Self::CancelStart => write!(f, "cancel start"),
             Self::Kill { name, grace, .. } => write!(f, "kill {name} in {grace}s"),
+            Self::PreStop { name, .. } => write!(f, "run preStop of {name}"),
             Self::Resize(names) => write!(f, "resize {}", names.join(",")),
             Self::StopSandbox(id) => write!(f, "stop sandbox {id}"),
             Self::RemoveContainer(id) => write!(f, "remove container {id}"),
@@ -309,13 +318,15 @@ fn plan_running(observed: &Observed<'_>, plan: &mut Plan) {
     prune(observed, plan);
 }
 
-/// Stops whatever still runs; false if nothing does.
+/// Stops whatever still runs, sidecars after the containers that they serve; false if nothing runs.
 fn stop_everything(observed: &Observed<'_>, plan: &mut Plan) -> bool {
     let mut anything = false;
     let grace = termination_grace(observed.pod);
+    let needs_sidecars = stop::needs_sidecars(observed);
     for instance in observed.runtime.live() {
         anything = true;
-        if !observed.busy.killing.contains_key(&instance.id) {
+        let waits = needs_sidecars && stop::sidecar_index(observed.pod, &instance.name).is_some();
+        if !waits && !observed.busy.killing.contains_key(&instance.id) {
             plan.actions.push(Action::Kill {
                 id: instance.id.clone(),
                 name: instance.name.clone(),

@@ -548,15 +548,9 @@ impl StartSequence {
         tracing::info!(pod = %pod::describe(&self.pod), container = %container.name, %message, "a postStart hook failed");
         let words = "PostStartHook failed".to_owned();
         self.note(container, true, "FailedPostStartHook", words);
-        // A preStop hook needs the address, which the API does not have yet.
-        let mut pod = Arc::clone(&self.pod);
-        Arc::make_mut(&mut pod)
-            .status
-            .get_or_insert_default()
-            .pod_ip = Some(pod_ip);
         let job = JobContext {
             context: Arc::clone(&self.context),
-            pod,
+            pod: Arc::clone(&self.pod),
             dirs: self.dirs.clone(),
             disk: Arc::clone(&self.disk),
         };
@@ -565,7 +559,8 @@ impl StartSequence {
             name: container.name.clone(),
             message: "FailedPostStartHook".to_owned(),
             grace: crate::plan::termination_grace(&self.pod),
-            is_under_way: false,
+            pod_ip,
+            has_hook_begun: false,
             failures: 0,
         }))
         .await;

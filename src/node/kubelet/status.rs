@@ -32,7 +32,7 @@ pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(2);
 #[derive(Debug, Clone, Default)]
 pub struct RenderedStatus {
     pub status: PodStatus,
-    /// All containers have ended and none will start again.
+    /// All containers other than sidecars have ended, and none will start again.
     pub has_finished: bool,
 }
 
@@ -86,8 +86,8 @@ pub fn render(observed: &Observed<'_>, verdict: Option<&Verdict>) -> RenderedSta
     resources::render(observed.pod, observed.pod_actuated, &mut status);
     conditions::render(observed, &mut status);
     RenderedStatus {
+        has_finished: has_finished || phase::has_work_ended(observed, &status),
         status,
-        has_finished,
     }
 }
 

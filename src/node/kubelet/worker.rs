@@ -350,6 +350,9 @@ impl Worker {
                     self.due.everything |= busy.starting.remove(&name);
                 }
             }
+            JobResult::PreStopEnded(id) => {
+                busy.pre_stop_hooks.insert(id, false);
+            }
             JobResult::Killed(id, ok) => {
                 busy.killing.remove(&id);
                 memory.record_stop_result(&id, ok);
@@ -652,12 +655,18 @@ impl Worker {
                 let before = self.memory.busy.killing.insert(id.clone(), grace);
                 self.spawn(scope.kill(KillRequest {
                     failures: self.memory.end_failures_of(&id),
-                    is_under_way: before.is_some(),
+                    pod_ip: self.pod_ip(),
+                    has_hook_begun: before.is_some()
+                        || self.memory.busy.pre_stop_hooks.contains_key(&id),
                     id,
                     name,
                     message,
                     grace,
                 }));
+            }
+            Action::PreStop { id, name, grace } => {
+                self.memory.busy.pre_stop_hooks.insert(id.clone(), true);
+                self.spawn(scope.pre_stop(id, name, self.pod_ip(), grace));
             }
             Action::Resize(names) => {
                 self.memory.busy.resizing = true;
@@ -696,6 +705,10 @@ impl Worker {
             }
             Action::Retire => self.retire(),
         }
+    }
+
+    fn pod_ip(&self) -> String {
+        self.memory.previous.pod_ip.clone().unwrap_or_default()
     }
 
     fn remove_container(&mut self, scope: JobContext, id: String) {

@@ -1,7 +1,7 @@
 //! Pod termination: why a pod stops, in which order, and the cleanup afterwards.
 
 use super::{Action, Observed, Plan, Verdict, VolumePhase};
-use crate::pod;
+use crate::pod::{self, ContainerKind};
 use crate::state::ContainerRun;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, Probe};
@@ -110,25 +110,72 @@ fn stop_containers(observed: &Observed<'_>, plan: &mut Plan) -> bool {
         .runtime
         .live()
         .partition(|i| sidecar_index(observed.pod, &i.name).is_some());
-    // A container that is being started may run already, and need its sidecars.
-    let turn: Vec<&ContainerRun> = if others.is_empty() && observed.busy.starting.is_empty() {
-        sidecars
-            .into_iter()
-            .max_by_key(|i| sidecar_index(observed.pod, &i.name))
-            .into_iter()
-            .collect()
-    } else {
-        others
-    };
-    for instance in &turn {
-        kill(observed, instance, &stop, plan);
+    for run in &others {
+        kill(observed, run, &stop, plan);
     }
-    !turn.is_empty()
+
+    // A container that is being started may run already, and need its sidecars.
+    let may_stop_one = !needs_sidecars(observed) && observed.busy.starting.is_empty();
+    let last = sidecars
+        .iter()
+        .map(|run| sidecar_index(observed.pod, &run.name))
+        .max()
+        .flatten();
+    for run in &sidecars {
+        if may_stop_one && sidecar_index(observed.pod, &run.name) == last {
+            kill_after_hook(observed, run, &stop, plan);
+        } else {
+            begin_hook(observed, run, &stop, plan);
+        }
+    }
+    !others.is_empty() || !sidecars.is_empty()
+}
+
+/// Whether a container still runs that the sidecars serve. An ephemeral one does not count.
+pub(super) fn needs_sidecars(observed: &Observed<'_>) -> bool {
+    observed.runtime.live().any(|run| {
+        let kind = pod::find_container(observed.pod, &run.name).map(|(kind, _)| kind);
+        kind != Some(ContainerKind::Ephemeral) && sidecar_index(observed.pod, &run.name).is_none()
+    })
+}
+
+/// As upstream, all hooks begin with the termination: a proxy drains its connections while the app ends.
+fn begin_hook(observed: &Observed<'_>, run: &ContainerRun, stop: &Stop, plan: &mut Plan) {
+    let has_hook = pod::find_container(observed.pod, &run.name).is_some_and(|(_, container)| {
+        container
+            .lifecycle
+            .iter()
+            .any(|hooks| hooks.pre_stop.is_some())
+    });
+    let busy = observed.busy;
+    let has_begun = busy.pre_stop_hooks.contains_key(&run.id) || busy.killing.contains_key(&run.id);
+    let grace = seconds_left(observed, stop);
+    if has_hook && !has_begun && grace > 0 {
+        plan.actions.push(Action::PreStop {
+            id: run.id.clone(),
+            name: run.name.clone(),
+            grace,
+        });
+    }
+}
+
+fn kill_after_hook(observed: &Observed<'_>, run: &ContainerRun, stop: &Stop, plan: &mut Plan) {
+    let left = seconds_left(observed, stop);
+    if left > 0 && observed.busy.pre_stop_hooks.get(&run.id) == Some(&true) {
+        // The grace period may have been shortened since the hook began. An hour keeps the sum in range.
+        plan.wake(observed.now + SignedDuration::from_secs(left.min(3600)));
+    } else {
+        kill(observed, run, stop, plan);
+    }
+}
+
+fn seconds_left(observed: &Observed<'_>, stop: &Stop) -> i64 {
+    stop.grace
+        .saturating_sub(observed.now.duration_since(stop.since).as_secs())
 }
 
 fn kill(observed: &Observed<'_>, instance: &ContainerRun, stop: &Stop, plan: &mut Plan) {
-    let elapsed = observed.now.duration_since(stop.since).as_secs();
-    let grace = (stop.grace - elapsed).max(if stop.grace > 0 { 1 } else { MINIMUM_GRACE });
+    let grace = seconds_left(observed, stop).max(if stop.grace == 1 { 1 } else { MINIMUM_GRACE });
     // A shorter grace that arrives later is enforced by a second kill; passing time is not one.
     let whole = stop.grace.max(MINIMUM_GRACE);
     let given = observed.busy.killing.get(&instance.id);
@@ -144,7 +191,7 @@ fn kill(observed: &Observed<'_>, instance: &ContainerRun, stop: &Stop, plan: &mu
     });
 }
 
-fn sidecar_index(pod: &Pod, name: &str) -> Option<usize> {
+pub(super) fn sidecar_index(pod: &Pod, name: &str) -> Option<usize> {
     pod::init_containers(pod)
         .iter()
         .position(|c| c.name == name && pod::is_sidecar(c))

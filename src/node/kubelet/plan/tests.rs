@@ -381,3 +381,67 @@ fn a_container_that_was_killed_for_a_restart_starts_again_whatever_its_exit_code
         assert_eq!(world.run("a", Exited, 0).actions(), "stop sandbox s0");
     }
 }
+
+/// A Job's Pod whose container `a` runs beside the sidecars `first`, which has a `preStop` hook, and `second`.
+fn with_sidecars() -> World {
+    let first = json!({"name": "first", "restartPolicy": "Always", "lifecycle": {"preStop": {"sleep": {"seconds": 5}}}});
+    World::new(json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 30,
+        "initContainers": [first, {"name": "second", "restartPolicy": "Always"}],
+        "containers": [{"name": "a", "livenessProbe": {}}], "ephemeralContainers": [{"name": "debug"}]}))
+    .with_sandbox()
+    .run("debug", Exited, 0)
+    .run("first", Running, 0)
+    .run("second", Running, 0)
+    .run("a", Running, 0)
+}
+
+#[test]
+fn the_sidecars_of_a_finished_pod_stop_in_reverse_order_and_stay_stopped() {
+    let mut world = with_sidecars();
+    world.runtime.instances[0].state = Exited;
+    assert_eq!(world.actions(), "kill second in 30s; run preStop of first");
+    assert_eq!(world.plan().status.phase.as_deref(), Some("Running"));
+
+    world.busy.pre_stop_hooks.insert("first-0".into(), false);
+    world.runtime.instances[1].state = Exited;
+    world.runtime.instances[1].exit_code = 137;
+    assert_eq!(world.actions(), "kill first in 30s");
+
+    world.runtime.instances[2].state = Exited;
+    world.runtime.sandboxes[0].ready = false;
+    assert_eq!(world.plan().status.phase.as_deref(), Some("Succeeded"));
+}
+
+#[test]
+fn the_hook_of_a_sidecar_begins_with_the_termination_and_delays_its_kill() {
+    let mut world = with_sidecars().deleted(30);
+    world.stopping_since = Some(at(100));
+    assert_eq!(world.actions(), "kill a in 30s; run preStop of first");
+
+    world.busy.pre_stop_hooks.insert("first-0".into(), true);
+    world.runtime.instances[0].state = Exited;
+    world.runtime.instances[1].state = Exited;
+    assert_eq!(world.actions(), "");
+    assert_eq!(world.plan().wake_at, Some(at(130)));
+
+    world.now = at(130);
+    assert_eq!(world.actions(), "kill first in 2s");
+}
+
+#[test]
+fn sidecars_wait_for_a_failing_container_but_not_for_an_ephemeral_one() {
+    let mut world = with_sidecars();
+    let failed = ProbeState {
+        liveness: Some(false),
+        ..ProbeState::default()
+    };
+    world.probes.insert("a-0".into(), failed);
+    assert_eq!(world.actions(), "kill a in 30s");
+
+    world.runtime.instances[0].state = Exited;
+    world.runtime.instances[3].state = Running;
+    assert_eq!(
+        world.actions(),
+        "kill debug in 30s; kill second in 30s; run preStop of first"
+    );
+}

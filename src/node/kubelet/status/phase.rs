@@ -61,6 +61,12 @@ pub(super) fn compute(
     }
 }
 
+/// Whether all regular containers have ended and none will start again. Sidecars may still run.
+pub(super) fn has_work_ended(observed: &Observed<'_>, status: &PodStatus) -> bool {
+    let ended = tally(observed, status).stopped_for_good as usize;
+    ended > 0 && ended == pod::spec(observed.pod).containers.len()
+}
+
 fn has_started_regular(observed: &Observed<'_>) -> bool {
     let Some(sandbox) = observed.runtime.sandboxes.first() else {
         return false;

@@ -63,6 +63,8 @@ pub enum JobResult {
     SandboxCreated(Result<String, ()>),
     /// The sequence that was to start these containers has ended.
     Started(Vec<String>),
+    /// The `preStop` hook of the container with this id has ended.
+    PreStopEnded(String),
     /// These three with the id, and whether it worked.
     Killed(String, bool),
     SandboxStopped(String, bool),
@@ -81,8 +83,10 @@ pub struct KillRequest {
     pub name: String,
     pub message: String,
     pub grace: i64,
-    /// An earlier kill of this container is still in progress.
-    pub is_under_way: bool,
+    /// The address for an HTTP hook. The Pod's status may lack it, as that of a static Pod does.
+    pub pod_ip: String,
+    /// Its `preStop` hook has been started before.
+    pub has_hook_begun: bool,
     /// Attempts before this one that failed.
     pub failures: u32,
 }
@@ -359,33 +363,15 @@ impl JobContext {
         if failures == 0 {
             self.context
                 .recorder
-                .record(about.clone(), false, "Killing", kill.message);
+                .record(about, false, "Killing", kill.message);
         }
-        let with_hook = !kill.is_under_way && failures == 0;
         let mut left = grace;
-        let mut least = i64::from(grace > 0).max(1);
-        if grace <= 0 {
-            least = plan::MINIMUM_GRACE;
-        }
-        let container = pod::find_container(&self.pod, &name).map(|(_, c)| c.into_owned());
-        let hook = container
-            .as_ref()
-            .filter(|_| with_hook && grace > 0)
-            .and_then(|c| c.lifecycle.as_ref())
-            .and_then(|l| l.pre_stop.clone());
-        if let (Some(container), Some(hook)) = (&container, hook) {
-            let started = Instant::now();
-            let pod_ip = self.pod_ip();
-            let run = hooks::run(&self.context.handlers, &hook, container, &id, &pod_ip);
-            let limit = Duration::from_secs(u64::try_from(grace).unwrap_or_default());
-            if let Ok(Err(problem)) = tokio::time::timeout(limit, run).await {
-                tracing::info!(pod = %pod::describe(&self.pod), container = %name, %problem, "a preStop hook failed");
-                let words = "PreStopHook failed".to_owned();
-                self.context
-                    .recorder
-                    .record(about, true, "FailedPreStopHook", words);
-            }
-            left -= i64::try_from(started.elapsed().as_secs()).unwrap_or(i64::MAX);
+        let mut least = if grace > 0 { 1 } else { plan::MINIMUM_GRACE };
+        if !kill.has_hook_begun
+            && failures == 0
+            && let Some(seconds) = self.run_pre_stop(&id, &name, &kill.pod_ip, grace).await
+        {
+            left -= seconds;
             least = plan::MINIMUM_GRACE;
         }
         let stopped = stop_container(&self.context, &id, left.max(least)).await;
@@ -397,9 +383,29 @@ impl JobContext {
         JobResult::Killed(id, stopped.is_ok())
     }
 
-    fn pod_ip(&self) -> String {
-        let status = self.pod.status.as_ref();
-        status.and_then(|s| s.pod_ip.clone()).unwrap_or_default()
+    /// Runs the `preStop` hook of a container that is killed later.
+    pub async fn pre_stop(self, id: String, name: String, pod_ip: String, grace: i64) -> JobResult {
+        self.run_pre_stop(&id, &name, &pod_ip, grace).await;
+        JobResult::PreStopEnded(id)
+    }
+
+    /// Returns the seconds that the hook took; `None` if there is none, or no time for it.
+    async fn run_pre_stop(&self, id: &str, name: &str, pod_ip: &str, grace: i64) -> Option<i64> {
+        let (_, container) = pod::find_container(&self.pod, name).filter(|_| grace > 0)?;
+        let hook = container.lifecycle.as_ref()?.pre_stop.as_ref()?;
+
+        let started = Instant::now();
+        let run = hooks::run(&self.context.handlers, hook, &container, id, pod_ip);
+        let limit = Duration::from_secs(grace.unsigned_abs());
+        if let Ok(Err(problem)) = tokio::time::timeout(limit, run).await {
+            tracing::info!(pod = %pod::describe(&self.pod), container = name, %problem, "a preStop hook failed");
+            let about = container_reference(&self.pod, name);
+            let message = "PreStopHook failed".to_owned();
+            self.context
+                .recorder
+                .record(about, true, "FailedPreStopHook", message);
+        }
+        Some(started.elapsed().as_secs().cast_signed())
     }
 
     async fn stop_sandbox_now(&self, id: &str) -> Result<(), Error> {

@@ -338,11 +338,14 @@ fn plan_init_containers(observed: &Observed<'_>, changes: &mut ContainerChanges)
     initialized
 }
 
+/// A container that a power cut has left created in an earlier sandbox does not count: the new one needs its init containers.
 fn has_running_regular(observed: &Observed<'_>) -> bool {
+    let sandbox = observed.runtime.sandbox().map(|sandbox| &sandbox.id);
     pod::spec(observed.pod).containers.iter().any(|c| {
         observed
             .runtime
             .latest(&c.name)
+            .filter(|run| Some(&run.sandbox_id) == sandbox)
             .is_some_and(|i| matches!(i.state, RunState::Created | RunState::Running))
     })
 }

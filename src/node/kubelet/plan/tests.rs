@@ -445,3 +445,10 @@ fn sidecars_wait_for_a_failing_container_but_not_for_an_ephemeral_one() {
         "kill debug in 30s; kill second in 30s; run preStop of first"
     );
 }
+
+#[test]
+fn a_new_sandbox_runs_its_init_containers_although_a_container_was_left_created() {
+    let mut world = with_init().with_sandbox().run("a", Created, 0);
+    world.runtime.instances[0].sandbox_id = "before the power cut".into();
+    assert_eq!(world.actions(), "start i");
+}

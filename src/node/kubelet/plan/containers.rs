@@ -102,9 +102,14 @@ pub fn in_crash_backoff(observed: &Observed<'_>, name: &str) -> Option<Timestamp
     observed.crashes.until(&key, last.ended_at(), observed.now)
 }
 
-/// The back-off key. It includes the container hash, so a changed image resets the back-off.
+/// The back-off key. A changed image or a resize resets the back-off, since either may end the crashes.
 pub fn crash_key(container: &Container) -> String {
-    format!("{}/{:x}", container.name, pod::container_hash(container))
+    format!(
+        "{}/{:x}/{:?}",
+        container.name,
+        pod::container_hash(container),
+        container.resources
+    )
 }
 
 pub fn changes(observed: &Observed<'_>) -> ContainerChanges {

@@ -452,3 +452,19 @@ fn a_new_sandbox_runs_its_init_containers_although_a_container_was_left_created(
     world.runtime.instances[0].sandbox_id = "before the power cut".into();
     assert_eq!(world.actions(), "start i");
 }
+
+#[test]
+fn a_resize_ends_the_back_off() {
+    let mut world = two()
+        .with_sandbox()
+        .run("b", Running, 0)
+        .run("a", Exited, 137);
+    let container = &mut world.pod.spec.as_mut().unwrap().containers[0];
+    world.crashes.advance(&crash_key(container), at(90), at(90));
+    world.now = at(91);
+    assert_eq!(world.actions(), "");
+
+    let more = serde_json::from_value(json!({"limits": {"memory": "1Gi"}})).unwrap();
+    world.pod.spec.as_mut().unwrap().containers[0].resources = Some(more);
+    assert_eq!(world.actions(), "start a");
+}

@@ -155,6 +155,11 @@ impl WorkerState {
         if uses_more || shows_itself && metadata(&pod) != metadata(&self.pod) {
             self.volumes.invalidate();
         }
+        // A corrected image need not wait out the back-off of the wrong one.
+        let image = |pod: &Pod, name: &str| pod::find_container(pod, name)?.1.image.clone();
+        self.failures
+            .retain(|name, _| image(&pod, name) == image(&self.pod, name));
+
         self.reported = status_value(&pod);
         self.pod = pod;
     }
@@ -458,5 +463,26 @@ mod tests {
             });
             assert_eq!(pauses, expected, "runs of {seconds} s");
         }
+    }
+
+    #[test]
+    fn a_corrected_image_is_pulled_at_once() {
+        let with = |image: &str| {
+            let containers = json!([{"name": "a", "image": image}, {"name": "b", "image": "typo"}]);
+            Arc::new(pod_of(json!({"containers": containers})))
+        };
+        let failure = StartFailure {
+            reason: crate::status::ERR_IMAGE_PULL.to_owned(),
+            message: String::new(),
+            at: Timestamp::UNIX_EPOCH,
+            retry_at: Timestamp::UNIX_EPOCH,
+        };
+        let mut memory = WorkerState::new(with("typo"), false);
+        memory.failures = ["a", "b"]
+            .map(|name| (name.to_owned(), failure.clone()))
+            .into();
+
+        memory.accept_pod(with("right"));
+        assert_eq!(Vec::from_iter(memory.failures.keys()), ["b"]);
     }
 }

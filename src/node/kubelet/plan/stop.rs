@@ -40,7 +40,13 @@ pub(super) fn deadline(observed: &Observed<'_>) -> Option<Timestamp> {
 }
 
 pub(super) fn deadline_verdict(observed: &Observed<'_>) -> Option<Verdict> {
-    (observed.now >= deadline(observed)?).then(|| Verdict {
+    // A Pod that has ended in time keeps its own reason.
+    let has_ended = observed
+        .previous
+        .phase
+        .as_deref()
+        .is_some_and(pod::is_terminal_phase);
+    (!has_ended && observed.now >= deadline(observed)?).then(|| Verdict {
         reason: "DeadlineExceeded".to_owned(),
         message: "Pod was active on the node longer than the specified deadline".to_owned(),
         refused: false,
@@ -61,11 +67,14 @@ pub(super) fn decide(
         || verdict.is_some()
         || has_finished
         || pod::is_terminal_phase(pod::phase(observed.pod));
+    let grace = verdict
+        .and_then(|v| v.grace)
+        .unwrap_or_else(|| termination_grace(observed.pod));
+    // A deletion may shorten an eviction.
+    let of_deletion = observed.pod.metadata.deletion_grace_period_seconds;
     stops.then(|| Stop {
         since: observed.stopping_since.unwrap_or(observed.now),
-        grace: verdict
-            .and_then(|v| v.grace)
-            .unwrap_or_else(|| termination_grace(observed.pod)),
+        grace: grace.min(of_deletion.unwrap_or(grace)),
     })
 }
 

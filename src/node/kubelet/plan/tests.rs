@@ -468,3 +468,30 @@ fn a_resize_ends_the_back_off() {
     world.pod.spec.as_mut().unwrap().containers[0].resources = Some(more);
     assert_eq!(world.actions(), "start a");
 }
+
+#[test]
+fn a_deadline_does_not_relabel_a_pod_that_has_failed_in_time() {
+    let spec = json!({"restartPolicy": "Never", "activeDeadlineSeconds": 60, "containers": [{"name": "a"}]});
+    let mut world = World::new(spec).with_sandbox().run("a", Exited, 1);
+    world.runtime.sandboxes[0].ready = false;
+    world.previous = world.plan().status;
+    world.now = at(1000);
+    let status = world.plan().status;
+    assert_eq!(
+        (status.phase.as_deref(), status.reason),
+        (Some("Failed"), None)
+    );
+}
+
+#[test]
+fn a_deletion_shortens_the_grace_period_of_an_eviction() {
+    let mut world = two().with_sandbox().run("a", Running, 0).deleted(5);
+    world.verdict = Some(Verdict {
+        reason: "Evicted".into(),
+        message: String::new(),
+        refused: false,
+        grace: Some(30),
+        is_disruption: true,
+    });
+    assert_eq!(world.actions(), "kill a in 5s");
+}

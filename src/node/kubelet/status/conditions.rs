@@ -248,7 +248,11 @@ fn initialized(observed: &Observed<'_>, status: &PodStatus) -> ConditionValue {
         };
     }
     let message = explain(&unknown, "incomplete", &incomplete);
-    if message.is_empty() || any_regular_started(status) {
+    // It never turns false again, also while a sidecar and a regular container both wait for a restart.
+    let mut before = observed.previous.conditions.iter().flatten();
+    let was_initialized =
+        before.any(|condition| condition.type_ == "Initialized" && condition.status == "True");
+    if message.is_empty() || was_initialized || any_regular_started(status) {
         ConditionValue::holds()
     } else {
         ConditionValue::fails("ContainersNotInitialized", message)

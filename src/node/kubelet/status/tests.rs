@@ -251,3 +251,19 @@ fn transition_times_change_only_with_the_status() {
         condition(&before, "Ready")["lastTransitionTime"]
     );
 }
+
+#[test]
+fn a_pod_stays_initialized_while_its_sidecar_and_its_container_crash() {
+    let spec = json!({"initContainers": [{"name": "side", "restartPolicy": "Always"}], "containers": [{"name": "a"}]});
+    let mut world = World::new(spec)
+        .with_sandbox()
+        .run("side", Running, 0)
+        .run("a", Running, 0);
+    world.previous = world.plan().status;
+
+    let mut world = world.run("side", Exited, 1).run("a", Exited, 1);
+    let key = crash_key(&pod::spec(&world.pod).containers[0]);
+    world.crashes.advance(&key, at(90), at(90));
+    world.now = at(91);
+    assert_eq!(condition(&status(&world), "Initialized")["status"], "True");
+}

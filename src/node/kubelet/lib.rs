@@ -28,6 +28,7 @@
 //! [`server`] listens on port 10250 and accesses pods only through [`lookup`].
 
 pub mod admission;
+mod allocation;
 pub mod arguments;
 mod arguments_file;
 pub mod backoff;

@@ -11,6 +11,7 @@ mod orphans;
 pub use inbox::ManagerInbox;
 
 use crate::admission::{self, NodeSnapshot};
+use crate::allocation::Allocation;
 use crate::context::Context;
 use crate::plan::Verdict;
 use crate::pod;
@@ -21,7 +22,7 @@ use crate::volumes::MountedVolumes;
 use crate::worker::mailbox::Mailbox;
 use crate::worker::{Worker, WorkerExit};
 use futures_util::FutureExt as _;
-use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Node, Pod, PodStatus};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sampan_client::{Change, Lister};
 use sampan_util::{Shutdown, task};
@@ -130,11 +131,13 @@ pub struct Manager {
 struct WorkerHandle {
     mailbox: Arc<Mailbox>,
     pod: Arc<Pod>,
+    /// The pod with the resources that it has been granted.
+    allocated: Arc<Pod>,
     was_refused: bool,
     /// The pod was deleted from the API.
     is_gone: bool,
     is_evicted: bool,
-    /// Its resize is waiting for free capacity.
+    /// Its resize is waiting for admission, or for free capacity.
     is_deferred: bool,
 }
 
@@ -200,6 +203,8 @@ impl Manager {
             let _iteration = watchdog.iteration();
             self.handle(note);
         }
+        // Only now is it known what the other pods hold.
+        self.judge_deferred();
         loop {
             tokio::select! {
                 note = inbox.take() => {
@@ -264,6 +269,7 @@ impl Manager {
                 if let Some(running) = self.workers.get_mut(pod::uid(&pod)) {
                     running.is_gone = true;
                     running.mailbox.put(|mail| mail.is_gone = true);
+                    self.judge_deferred();
                 }
             }
             ManagerMessage::Runtime(seen) => seen.into_iter().for_each(|pod| self.see(pod)),
@@ -302,9 +308,7 @@ impl Manager {
         };
         let verdict = old.was_refused.then(|| self.judge(&old.pod)).flatten();
         self.start(old.pod, verdict, old.is_gone);
-        if old.is_deferred {
-            self.judge_resize(uid);
-        }
+        self.judge_deferred();
     }
 
     /// Stops removed static pods and starts new ones. A pod waits for its predecessor of the same
@@ -361,11 +365,17 @@ impl Manager {
         let pod = pod::sanitize_source(pod);
         let uid = pod::uid(&pod).to_owned();
         if let Some(running) = self.workers.get_mut(&uid) {
-            let asks_anew = resources_of(&running.pod) != resources_of(&pod);
+            let asks_anew = Allocation::of_spec(&running.pod) != Allocation::of_spec(&pod);
+            let has_ended = pod::is_terminal_phase(pod::phase(&pod));
+            running.allocated = Allocation::of_spec(&running.allocated).apply(Arc::clone(&pod));
             running.pod = Arc::clone(&pod);
-            running.mailbox.put(|mail| mail.pod = Some(pod));
             if asks_anew {
                 self.judge_resize(&uid);
+            } else {
+                running.mailbox.put(|mail| mail.pod = Some(pod));
+            }
+            if asks_anew || has_ended {
+                self.judge_deferred();
             }
             return;
         }
@@ -392,7 +402,7 @@ impl Manager {
         crate::eviction::rank::refusal(pod, pressure).or_else(|| admission::admit(pod, &room))
     }
 
-    /// Runs admission for an in-place resize and notifies the worker.
+    /// Runs admission for an in-place resize, and sends the pod with the result to its worker.
     fn judge_resize(&mut self, uid: &str) {
         let Some(running) = self.workers.get(uid) else {
             return;
@@ -408,7 +418,13 @@ impl Manager {
             return;
         };
         running.is_deferred = is_deferred;
-        running.mailbox.put(|mail| mail.resize = Some(pending));
+        if pending.is_none() {
+            running.allocated = Arc::clone(&running.pod);
+        }
+        running.mailbox.put(|mail| {
+            mail.pod = Some(Arc::clone(&running.pod));
+            mail.resize = Some((Allocation::of_spec(&running.allocated), pending));
+        });
     }
 
     /// Retries deferred resizes after a pod has freed its resources.
@@ -434,7 +450,7 @@ impl Manager {
             // resources.
             .filter(|r| !r.was_refused && !r.is_gone)
             .filter(|r| !pod::is_terminal_phase(pod::phase(&r.pod)))
-            .map(|r| &*r.pod)
+            .map(|r| &*r.allocated)
             .collect()
     }
 
@@ -491,20 +507,26 @@ impl Manager {
             mail.verdict = verdict;
             mail.mirror = copy.map(Some);
         });
+        let before_resize = Allocation::before_pending_resize(&pod);
+        let allocated = match &before_resize {
+            Some(allocation) => allocation.apply(Arc::clone(&pod)),
+            None => Arc::clone(&pod),
+        };
         let worker = Worker::new(
             Arc::clone(&self.context),
             Arc::clone(&self.views),
             Arc::clone(&mailbox),
-            Arc::clone(&pod),
+            Arc::clone(&allocated),
             is_gone,
         );
         let running = WorkerHandle {
             mailbox,
             pod,
+            allocated,
             was_refused,
             is_gone,
             is_evicted: false,
-            is_deferred: false,
+            is_deferred: before_resize.is_some(),
         };
         self.workers.insert(uid.clone(), running);
         let (shutdown, notes) = (self.shutdown.clone(), Arc::clone(&self.notes));
@@ -531,13 +553,6 @@ impl Manager {
     }
 }
 
-fn resources_of(pod: &Pod) -> Vec<Option<ResourceRequirements>> {
-    pod::containers(pod)
-        .map(|(_, c)| c.resources.clone())
-        .chain([pod::spec(pod).resources.clone()])
-        .collect()
-}
-
 fn notes_of(change: &Change<Pod>) -> Vec<ManagerMessage> {
     match change {
         Change::Applied { old, new } => {
@@ -557,11 +572,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    #[tokio::test]
-    async fn a_worker_that_broke_is_replaced() {
+    fn manager() -> Manager {
         let context = crate::fixture::context();
         let informers = sampan_client::Informers::new(context.client.clone(), Shutdown::new());
-        let mut manager = Manager::new(
+        Manager::new(
             context,
             Arc::default(),
             informers.lister(),
@@ -569,7 +583,45 @@ mod tests {
             Arc::default(),
             watch::channel(Vec::new()).0,
             Shutdown::new(),
-        );
+        )
+    }
+
+    #[tokio::test]
+    async fn a_pending_resize_holds_nothing_until_another_pod_frees_enough() {
+        let mut manager = manager();
+        let cpus = crate::qos::amount(Some(&manager.context.downward_api.allocatable), "cpu")
+            .milli_value();
+        let applied = |uid: &str, millis: i64, phase: &str| {
+            let resources = serde_json::json!({"requests": {"cpu": format!("{millis}m")}});
+            let mut pod = crate::fixture::pod_of(
+                serde_json::json!({"containers": [{"name": "a", "resources": resources}]}),
+            );
+            pod.metadata.uid = Some(uid.to_owned());
+            pod.status.get_or_insert_default().phase = Some(phase.to_owned());
+            ManagerMessage::Applied(Arc::new(pod))
+        };
+        let granted = |manager: &Manager| {
+            let (allocation, _) = manager.workers["grows"].mailbox.take().resize.unwrap();
+            let pod = allocation.apply(Arc::clone(&manager.workers["grows"].pod));
+            crate::cgroup::resources::request(&pod, "cpu").milli_value()
+        };
+        manager.handle(applied("grows", 100, "Running"));
+        manager.handle(applied("job", 100, "Running"));
+        manager.handle(applied("grows", cpus, "Running"));
+        assert_eq!(granted(&manager), 100);
+
+        manager.handle(applied("new", 100, "Pending"));
+        assert!(!manager.workers["new"].was_refused);
+
+        manager.handle(applied("new", 0, "Running"));
+        assert_eq!(granted(&manager), 100);
+        manager.handle(applied("job", 100, "Succeeded"));
+        assert_eq!(granted(&manager), cpus);
+    }
+
+    #[tokio::test]
+    async fn a_worker_that_broke_is_replaced() {
+        let mut manager = manager();
         let pod = Arc::new(crate::fixture::pod_of(
             serde_json::json!({"containers": []}),
         ));

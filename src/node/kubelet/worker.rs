@@ -262,7 +262,8 @@ impl Worker {
         if let Some(verdict) = mail.verdict {
             self.memory.verdict.get_or_insert(verdict);
         }
-        if let Some(pending) = mail.resize {
+        if let Some((allocation, pending)) = mail.resize {
+            self.memory.accept_allocation(allocation);
             self.memory.resize.pending = pending;
         }
         if mail.objects_changed {

@@ -1,5 +1,6 @@
 //! A worker's mailbox. Updates are merged into state, so that many messages cause one wake-up.
 
+use crate::allocation::Allocation;
 use crate::plan::{ResizePending, Verdict};
 use crate::probes;
 use crate::start::StartProgress;
@@ -16,8 +17,8 @@ pub struct Mail {
     pub mirror: Option<Option<Arc<Pod>>>,
     pub is_gone: bool,
     pub verdict: Option<Verdict>,
-    /// The result of resize admission; `Some(None)` if the resize fits.
-    pub resize: Option<Option<ResizePending>>,
+    /// The result of resize admission: what the Pod is granted, and why that is not what it requests.
+    pub resize: Option<(Allocation, Option<ResizePending>)>,
     /// The runtime state differs from what the worker last observed.
     pub runtime_changed: bool,
     /// A referenced ConfigMap or Secret has changed.

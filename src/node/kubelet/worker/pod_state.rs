@@ -3,6 +3,7 @@
 use super::device_watch::PresentDevices;
 use super::resize_state::ResizeState;
 use super::volume_state::VolumeState;
+use crate::allocation::Allocation;
 use crate::backoff::Backoff;
 use crate::host_devices::DeviceKeys;
 use crate::objects::PodObjects;
@@ -21,7 +22,9 @@ use std::sync::Arc;
 
 #[derive(Default)]
 pub(super) struct WorkerState {
+    /// With the resources of `allocation`.
     pub pod: Arc<Pod>,
+    pub allocation: Allocation,
     pub previous: PodStatus,
     /// The status as the server has it.
     pub reported: Value,
@@ -76,6 +79,7 @@ fn status_value(pod: &Pod) -> Value {
 impl WorkerState {
     pub fn new(pod: Arc<Pod>, is_gone: bool) -> Self {
         Self {
+            allocation: Allocation::of_spec(&pod),
             resize: ResizeState::new(&pod),
             previous: pod.status.clone().unwrap_or_default(),
             reported: status_value(&pod),
@@ -161,7 +165,16 @@ impl WorkerState {
             .retain(|name, _| image(&pod, name) == image(&self.pod, name));
 
         self.reported = status_value(&pod);
-        self.pod = pod;
+        self.pod = self.allocation.apply(pod);
+    }
+
+    /// Handles the result of a resize's admission. A downward API volume may show the resources.
+    pub fn accept_allocation(&mut self, allocation: Allocation) {
+        if allocation != self.allocation {
+            self.pod = allocation.apply(Arc::clone(&self.pod));
+            self.allocation = allocation;
+            self.volumes.invalidate();
+        }
     }
 
     /// The uid of the API object: the Pod's, or its mirror pod's if it is static.

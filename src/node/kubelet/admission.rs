@@ -66,7 +66,7 @@ const SAFE_SYSCTLS: [&str; 12] = [
 fn unsafe_sysctl(pod: &Pod, allowed: Option<&[String]>) -> Option<Verdict> {
     let context = pod::spec(pod).security_context.as_ref()?;
     let names = context.sysctls.iter().flatten();
-    let mut names = names.map(|s| s.name.replace('/', "."));
+    let mut names = names.map(|s| pod::sysctl_name(&s.name));
     let is_allowed = |name: &str| {
         SAFE_SYSCTLS.contains(&name)
             || TCP_SEND_SYSCTLS.contains(&name)
@@ -74,6 +74,7 @@ fn unsafe_sysctl(pod: &Pod, allowed: Option<&[String]>) -> Option<Verdict> {
             || allowed
                 .unwrap_or_default()
                 .iter()
+                .map(|pattern| pod::sysctl_name(pattern))
                 .any(|a| match a.strip_suffix('*') {
                     Some(prefix) => name.starts_with(prefix),
                     None => a == name,
@@ -239,7 +240,12 @@ fn holds(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
 type HostPort = (String, String, i32);
 
 fn host_ports(pod: &Pod) -> Vec<HostPort> {
-    let ports = pod::containers(pod).flat_map(|(_, c)| c.ports.clone().unwrap_or_default());
+    // The scheduler counts the same ones. A Pod that it places and we refuse would be created again and again.
+    let sidecars = pod::init_containers(pod)
+        .iter()
+        .filter(|container| pod::is_sidecar(container));
+    let containers = sidecars.chain(&pod::spec(pod).containers);
+    let ports = containers.flat_map(|container| container.ports.clone().unwrap_or_default());
     ports
         .filter_map(|port| {
             let number = port.host_port.filter(|p| *p > 0)?;
@@ -257,7 +263,7 @@ fn taken_ports(pod: &Pod, room: &NodeSnapshot<'_>) -> Option<Verdict> {
     }
     let taken: Vec<HostPort> = room.pods.iter().flat_map(|p| host_ports(p)).collect();
     let clashes = |a: &HostPort, b: &HostPort| {
-        let any = |ip: &str| matches!(ip, "0.0.0.0" | "::");
+        let any = |ip: &str| ip == "0.0.0.0";
         a.0 == b.0 && a.2 == b.2 && (a.1 == b.1 || any(&a.1) || any(&b.1))
     };
     let clash = wanted.iter().any(|w| taken.iter().any(|t| clashes(w, t)));
@@ -419,6 +425,30 @@ mod tests {
                 unsafe_sysctl(&pod, allowed).is_none(),
                 expected,
                 "{name} {flag} {allowed:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn host_ports_clash_only_where_the_scheduler_sees_a_clash() {
+        let container = |ip: &str| json!({"name": "a", "ports": [{"containerPort": 1, "hostPort": 80, "hostIP": ip}]});
+        let on = |ip: &str| pod_of(json!({"containers": [container(ip)]}));
+        let in_init = pod_of(json!({"initContainers": [container("")], "containers": []}));
+        assert_eq!(reason(&on(""), &[&in_init]), None);
+        assert_eq!(reason(&on("::"), &[&on("192.0.2.1")]), None);
+        assert_eq!(reason(&on("::"), &[&on("")]).unwrap().0, "NodePorts");
+    }
+
+    #[test]
+    fn a_sysctl_may_name_an_interface_with_a_dot() {
+        let dotted = "net.ipv4.conf.eth0/100.rp_filter";
+        for name in [dotted, "net/ipv4/conf/eth0.100/rp_filter"] {
+            assert_eq!(pod::sysctl_name(name), dotted);
+            let sysctls = json!({"sysctls": [{"name": name, "value": "0"}]});
+            let pod = pod_of(json!({"containers": [], "securityContext": sysctls}));
+            assert_eq!(
+                unsafe_sysctl(&pod, Some(&["net/ipv4/conf/*".to_owned()])),
+                None
             );
         }
     }

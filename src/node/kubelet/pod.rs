@@ -126,6 +126,22 @@ pub fn has_only_simple_volumes(pod: &Pod) -> bool {
     })
 }
 
+/// A sysctl's name with dots as separators. In that form a slash stands for a dot in a component, as in `eth0/100`.
+pub fn sysctl_name(name: &str) -> String {
+    if name
+        .chars()
+        .find(|character| matches!(character, '.' | '/'))
+        != Some('/')
+    {
+        return name.to_owned();
+    }
+    let components: Vec<String> = name
+        .split('/')
+        .map(|component| component.replace('.', "/"))
+        .collect();
+    components.join(".")
+}
+
 /// An init container that keeps running beside the regular ones.
 pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")

@@ -100,7 +100,7 @@ fn linux(pod: &Pod, cgroup_parent: String, confines_itself: bool) -> LinuxPodSan
     LinuxPodSandboxConfig {
         cgroup_parent,
         sysctls: sysctls
-            .map(|s| (s.name.replace('/', "."), s.value.clone()))
+            .map(|s| (pod::sysctl_name(&s.name), s.value.clone()))
             .collect(),
         security_context: Some(LinuxSandboxSecurityContext {
             namespace_options: Some(namespaces(pod)),

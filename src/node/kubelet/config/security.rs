@@ -186,6 +186,10 @@ fn verify_non_root(
         None if user.uid == Some(0) => Err(format!(
             "container has runAsNonRoot and image will run as root {place}"
         )),
+        // The runtime cuts the number to 32 bits, which may leave 0.
+        None if user.uid.is_some_and(|uid| u32::try_from(uid).is_err()) => Err(format!(
+            "container has runAsNonRoot and image has an invalid user id {place}"
+        )),
         None if user.uid.is_none() && !user.name.is_empty() => Err(format!(
             "container has runAsNonRoot and image has non-numeric user ({}), cannot verify user is non-root {place}",
             user.name
@@ -237,6 +241,7 @@ mod tests {
         let message = context(wanted.clone(), json!({}), Some(0)).unwrap_err();
         assert!(message.starts_with("container has runAsNonRoot and image will run as root"));
         assert!(context(wanted.clone(), json!({}), Some(1000)).is_ok());
+        assert!(context(wanted.clone(), json!({}), Some(1 << 32)).is_err());
         assert!(context(wanted, json!({"runAsUser": 0}), Some(1000)).is_err());
     }
 }

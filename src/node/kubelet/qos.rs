@@ -77,7 +77,9 @@ fn is_guaranteed(resources: &ResourceRequirements) -> bool {
 pub fn oom_score_adjust(pod: &Pod, container: &Container, node_memory: i64) -> i64 {
     const NODE_CRITICAL: i32 = 2_000_001_000;
     let is_critical = pod::spec(pod).priority.is_some_and(|p| p >= NODE_CRITICAL);
-    if is_critical {
+    // No admission plugin resolves the class of a static Pod.
+    let has_class = pod::spec(pod).priority_class_name.as_deref() == Some("system-node-critical");
+    if is_critical || (has_class && pod::is_static(pod)) {
         return -997;
     }
     match class(pod) {
@@ -152,5 +154,18 @@ mod tests {
         assert_eq!(score(&pod(json!({"requests": {"memory": "512Mi"}}))), 500);
         let full = json!({"limits": {"cpu": "1", "memory": "1Gi"}});
         assert_eq!(score(&pod(full)), -997);
+    }
+
+    #[test]
+    fn a_static_pod_is_node_critical_by_the_name_of_its_class() {
+        let spec =
+            json!({"priorityClassName": "system-node-critical", "containers": [{"name": "a"}]});
+        let mut pod = crate::fixture::pod_of(spec);
+        pod.metadata.annotations =
+            Some([(pod::CONFIG_SOURCE.to_owned(), "file".to_owned())].into());
+        assert_eq!(
+            oom_score_adjust(&pod, &pod::spec(&pod).containers[0], 1 << 30),
+            -997
+        );
     }
 }

@@ -26,8 +26,8 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use sampan_client::{DeleteOptions, Patch};
 use sampan_cri::Error;
 use sampan_cri::runtime::v1::{
-    RemoveContainerRequest, RemovePodSandboxRequest, RunPodSandboxRequest, StopPodSandboxRequest,
-    UpdateContainerResourcesRequest,
+    RemoveContainerRequest, RemovePodSandboxRequest, RunPodSandboxRequest, StatusRequest,
+    StopPodSandboxRequest, UpdateContainerResourcesRequest,
 };
 use sampan_reasons::kubelet::MOUNT_FAILED;
 use sampan_util::task;
@@ -250,6 +250,7 @@ impl JobContext {
             handler.push_str(Box::pin(self.context.default_handler(&self.pod)).await);
         }
         self.prepare_user_namespace(&handler).await?;
+        Box::pin(self.warn_if_strict_groups_are_ignored()).await;
         let run = Box::pin(self.run_sandbox(attempt, &handler, may_share_shim));
         self.context.start_limit.run(run).await
     }
@@ -310,6 +311,25 @@ impl JobContext {
         let groups = &context.shim_groups;
         let reserved = groups.reserve(&context.runtime, handler, pod::is_critical(&self.pod));
         reserved.await.map_err(|error| text::grpc(&error))
+    }
+
+    async fn warn_if_strict_groups_are_ignored(&self) {
+        let context = pod::spec(&self.pod).security_context.as_ref();
+        if context.and_then(|context| context.supplemental_groups_policy.as_deref())
+            != Some("Strict")
+        {
+            return;
+        }
+        let status = self.context.runtime.status(StatusRequest::default()).await;
+        if status.is_ok_and(|status| {
+            status
+                .features
+                .is_none_or(|features| !features.supplemental_groups_policy)
+        }) {
+            let message = "supplementalGroupsPolicy: Strict needs containerd 2.0, so the containers also get the groups \
+                that their image lists for their user";
+            self.warn("SupplementalGroupsPolicyNotSupported", message.to_owned());
+        }
     }
 
     /// Creates the pod's cgroup and log directory.

@@ -43,6 +43,18 @@ impl PodView {
             .find(|s| s.name == container)
     }
 
+    /// The run that the status shows as `lastState`. While a container waits for its restart, that is its newest.
+    fn previous_run(&self, container: &str) -> Option<&ContainerRun> {
+        let last = self.status_of(container)?.last_state.as_ref()?;
+        let (_, id) = last
+            .terminated
+            .as_ref()?
+            .container_id
+            .as_ref()?
+            .split_once("://")?;
+        self.runtime.instances.iter().find(|run| run.id == id)
+    }
+
     /// Why there is no log, in upstream's words.
     fn no_log(&self, container: &str, previous: bool) -> LookupError {
         let pod = pod::name(&self.pod);
@@ -206,12 +218,56 @@ impl Lookup for PodViews {
                 container: container.to_owned(),
             });
         }
-        let mut runs = view
-            .runtime
-            .runs(container)
-            .filter(|i| i.state != RunState::Created);
-        let run = if previous { runs.nth(1) } else { runs.next() };
+        let run = if previous {
+            view.previous_run(container)
+        } else {
+            view.runtime
+                .runs(container)
+                .find(|run| run.state != RunState::Created)
+        };
         let reference = run.map(|instance| view.reference(instance));
         reference.ok_or_else(|| view.no_log(container, previous))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixture::{World, at};
+    use crate::plan::crash_key;
+
+    #[test]
+    fn the_previous_log_is_that_of_the_last_crash() {
+        let previous = |world: &World| {
+            let views = PodViews::default();
+            let view = PodView {
+                pod: Arc::new(world.pod.clone()),
+                status: world.plan().status,
+                runtime: world.runtime.clone(),
+                logs: "/logs".into(),
+                volumes: Default::default(),
+                is_released: false,
+            };
+            views.put("u-1", view);
+            views
+                .log("default", "web", "a", true)
+                .ok()
+                .map(|log| log.container_id)
+        };
+        let mut world = World::new(json!({"containers": [{"name": "a"}]}))
+            .with_sandbox()
+            .run("a", RunState::Exited, 1)
+            .run("a", RunState::Exited, 1);
+        let key = crash_key(&pod::spec(&world.pod).containers[0]);
+        world.crashes.advance(&key, at(90), at(90));
+        world.now = at(91);
+        assert_eq!(previous(&world).unwrap(), "a-1");
+        assert_eq!(
+            previous(&world.run("a", RunState::Running, 0)).unwrap(),
+            "a-1"
+        );
     }
 }

@@ -11,6 +11,8 @@ pub struct LogFilter {
     timestamps: bool,
     since: Option<Timestamp>,
     remaining: u64,
+    /// Without `follow`, `tailLines` also excludes what is written while the log is read.
+    remaining_lines: u64,
     /// The next entry starts a line, and so gets the timestamp prefix.
     at_line_start: bool,
 }
@@ -22,6 +24,10 @@ impl LogFilter {
             timestamps: options.timestamps,
             since: options.since,
             remaining: options.limit_bytes.unwrap_or(u64::MAX),
+            remaining_lines: options
+                .tail_lines
+                .filter(|_| !options.follow)
+                .unwrap_or(u64::MAX),
             at_line_start: true,
         }
     }
@@ -32,6 +38,10 @@ impl LogFilter {
             tracing::debug!(bytes = line.len(), "unreadable line in a container's log");
             return;
         };
+        if self.is_full() {
+            return;
+        }
+        self.remaining_lines -= 1;
         let begins = self.at_line_start;
         self.at_line_start = entry.content.ends_with(b"\n");
         if !self.wants(&entry) {
@@ -43,9 +53,9 @@ impl LogFilter {
         self.write(entry.content, out);
     }
 
-    /// The limit of bytes is reached: nothing more will be shown.
+    /// The limit of bytes or lines is reached: nothing more will be shown.
     pub fn is_full(&self) -> bool {
-        self.remaining == 0
+        self.remaining == 0 || self.remaining_lines == 0
     }
 
     fn wants(&self, entry: &LogEntry<'_>) -> bool {
@@ -125,5 +135,16 @@ mod tests {
              2026-01-01T00:00:02.000000000Z two\n\
              2026-01-01T00:00:04.000000000Z bad\n"
         );
+    }
+
+    #[test]
+    fn a_tail_that_is_not_followed_does_not_grow_with_the_log() {
+        let mut options = LogOptions {
+            tail_lines: Some(1),
+            ..LogOptions::default()
+        };
+        assert_eq!(shown(&options), "one\n");
+        options.follow = true;
+        assert_eq!(shown(&options), "one\ntwo\nbad\n");
     }
 }

@@ -587,7 +587,8 @@ impl Puller {
     async fn logins(&self, pod: &Pod, image: &str) -> Vec<Login> {
         let names = pod::spec(pod).image_pull_secrets.iter().flatten();
         let (mut secrets, mut missing) = (Vec::new(), Vec::new());
-        for reference in names {
+        // Charts render an empty name where no secret is set.
+        for reference in names.filter(|reference| !reference.name.is_empty()) {
             let namespace = Some(pod::namespace(pod));
             match self.client.get::<Secret>(namespace, &reference.name).await {
                 Ok(secret) => secrets.push(secret),

@@ -59,18 +59,26 @@ fn entries(secret: &Secret) -> Map<String, Value> {
 fn fits(place: &str, image: &str) -> Option<usize> {
     let place = place
         .trim_start_matches("https://")
-        .trim_start_matches("http://")
-        .trim_end_matches('/')
-        .trim_end_matches("/v1")
-        .trim_end_matches("/v2");
+        .trim_start_matches("http://");
     let registry = name::registry(image);
     let is_docker = |host: &str| matches!(host, "docker.io" | "index.docker.io");
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
     let same = host_matches(host, registry) || (is_docker(host) && is_docker(registry));
-    let rest = image
+
+    // A key may begin with the version of the registry's API, which is no part of a name.
+    let path = path.trim_end_matches('/');
+    let path = match path.split_once('/').unwrap_or((path, "")) {
+        ("v1" | "v2", rest) => rest,
+        _ => path.trim_end_matches("/v1").trim_end_matches("/v2"),
+    };
+    let mut rest = image
         .strip_prefix(registry)
-        .map_or(image, |rest| rest.trim_start_matches('/'));
-    (same && rest.starts_with(path)).then_some(place.len())
+        .map_or(image, |rest| rest.trim_start_matches('/'))
+        .to_owned();
+    if is_docker(registry) && !rest.contains('/') && !rest.starts_with(path) {
+        rest.insert_str(0, "library/");
+    }
+    (same && rest.starts_with(path)).then_some(host.len() + path.len())
 }
 
 /// `*` matches within one label of a host name, and never the port.
@@ -181,6 +189,19 @@ mod tests {
                 .map(|l| (&*l.auth.username, &*l.auth.password))
                 .collect();
             assert_eq!(found, [("ab", "cdef")], "{}", form.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn a_key_may_hold_the_api_version_or_the_implied_library() {
+        for (key, image, is_match) in [
+            ("https://r.example/v2/team", "r.example/team/x:1", true),
+            ("https://r.example/v2/team", "r.example/other/x:1", false),
+            ("https://r.example/v2/", "r.example/x:1", true),
+            ("docker.io/library", "nginx:1", true),
+            ("docker.io/library", "team/nginx:1", false),
+        ] {
+            assert_eq!(fits(key, image).is_some(), is_match, "{key} {image}");
         }
     }
 }

@@ -22,10 +22,10 @@ use crate::state::{ContainerRun, RunState};
 use crate::{log_rotation, pod, qos};
 use k8s_openapi::api::core::v1::Pod;
 use rank::Consumer;
-use sampan_cri::runtime::v1::{ImageFsInfoRequest, RemoveContainerRequest};
+use sampan_cri::runtime::v1::RemoveContainerRequest;
 use sampan_util::file_system::share_disk;
 use sampan_util::{Shutdown, task};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use thresholds::{Breach, ThresholdTracker};
@@ -69,14 +69,11 @@ impl EvictionManager {
     async fn monitor(&self) {
         let settings = &self.context.settings;
         let mut tracker = ThresholdTracker::default();
-        let (mut known_image_fs, mut has_reclaimed) = (None, false);
+        let mut has_reclaimed = false;
         let mut oom_events = None;
         loop {
             oom_events = self.guard_memory(oom_events).await;
-            if known_image_fs.is_none() {
-                known_image_fs = self.image_fs().await;
-            }
-            let image_fs = known_image_fs.as_ref().unwrap_or(&settings.agent_dir);
+            let image_fs = self.images.image_fs().await;
             let breach = self.check(&mut tracker, image_fs).await;
             // Once between two evictions: a crashing container leaves something to reclaim again and again.
             has_reclaimed = !has_reclaimed
@@ -114,16 +111,6 @@ impl EvictionManager {
             Err(error) => tracing::warn!(%error, "failed to limit the memory of all Pods together"),
         }
         oom_events
-    }
-
-    async fn image_fs(&self) -> Option<PathBuf> {
-        let request = self.images.images().image_fs_info(ImageFsInfoRequest {});
-        let reply = timeout(INTERVAL, request).await.ok()?.ok()?;
-        let first = reply
-            .image_filesystems
-            .into_iter()
-            .find_map(|fs| fs.fs_id)?;
-        Some(first.mountpoint.into())
     }
 
     async fn check(&self, tracker: &mut ThresholdTracker, image_fs: &Path) -> Option<Breach> {
@@ -286,7 +273,7 @@ mod tests {
             pod: Arc::new(world.pod),
             status: world.previous,
             runtime: world.runtime,
-            logs: PathBuf::new(),
+            logs: std::path::PathBuf::new(),
             volumes: Default::default(),
             is_released: false,
         };

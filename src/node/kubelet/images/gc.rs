@@ -16,11 +16,12 @@ use crate::settings::ImageGc;
 use crate::text;
 use sampan_cri::Error;
 use sampan_cri::runtime::v1::{
-    Image, ListContainersRequest, ListImagesRequest, RemoveImageRequest,
+    Image, ImageFsInfoRequest, ListContainersRequest, ListImagesRequest, RemoveImageRequest,
 };
 use sampan_util::{Shutdown, task};
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -71,7 +72,8 @@ fn choose(
 /// Above the high threshold, the bytes to free to reach the low threshold.
 fn excess(disk: &Disk, policy: &ImageGc) -> Option<u64> {
     let (whole, free) = (disk.capacity_bytes, disk.available_bytes);
-    if whole == 0 {
+    // As upstream, a threshold of 100 turns the collection off.
+    if whole == 0 || policy.high_percent >= 100 {
         return None;
     }
     let used_percent = 100 - free.min(whole) * 100 / whole;
@@ -86,6 +88,8 @@ pub(super) struct GcState {
     usage: parking_lot::Mutex<ImageUsage>,
     /// An image has arrived, or has replaced another.
     changed: Notify,
+    /// Where the runtime stores images, once it has said so.
+    image_fs: OnceLock<PathBuf>,
 }
 
 impl GcState {
@@ -94,6 +98,7 @@ impl GcState {
             known: Default::default(),
             usage: ImageUsage::load(agent_dir).into(),
             changed: Notify::new(),
+            image_fs: OnceLock::new(),
         }
     }
 
@@ -127,6 +132,36 @@ impl Puller {
             () = shutdown.wait() => {}
         }
         self.save_usage(&mut ImageUsage::default()).await;
+    }
+
+    /// A path on the file system of the images, which may be another disk than that of the data directory.
+    pub(crate) async fn image_fs(&self) -> &Path {
+        const TIMEOUT: Duration = Duration::from_secs(10);
+        if self.gc.image_fs.get().is_none()
+            && let Ok(Ok(reply)) =
+                tokio::time::timeout(TIMEOUT, self.images.image_fs_info(ImageFsInfoRequest {}))
+                    .await
+            && let Some(first) = reply
+                .image_filesystems
+                .into_iter()
+                .find_map(|usage| usage.fs_id)
+        {
+            self.gc.image_fs.get_or_init(|| first.mountpoint.into());
+        }
+        self.gc.image_fs.get().unwrap_or(&self.settings.agent_dir)
+    }
+
+    /// The size and free space of that file system. The runtime creates its directory only with the first image.
+    pub(super) fn image_disk(&self) -> Disk {
+        let mut paths = self
+            .gc
+            .image_fs
+            .get()
+            .into_iter()
+            .chain([&self.settings.agent_dir]);
+        paths
+            .find_map(|path| Disk::read(path).ok())
+            .unwrap_or_default()
     }
 
     /// Also counts the running time, in polls.
@@ -184,7 +219,8 @@ impl Puller {
 
     async fn check_disk(&self, known: &mut ImageRecords) -> Result<(), Error> {
         let policy = &self.settings.image_gc;
-        let disk = Disk::read(&self.settings.agent_dir).unwrap_or_default();
+        self.image_fs().await;
+        let disk = self.image_disk();
         let excess = excess(&disk, policy);
         let is_due = known
             .listed_at
@@ -247,8 +283,11 @@ impl Puller {
     /// What must be freed for `bytes` to fit below the low threshold. Images share layers, so only the disk can tell.
     fn missing_for(&self, bytes: u64) -> u64 {
         let low = self.settings.image_gc.low_percent;
-        Disk::read(&self.settings.agent_dir)
-            .map_or(0, |disk| missing_bytes(&self.settings, &disk, bytes, low))
+        let disk = self.image_disk();
+        if disk.capacity_bytes == 0 {
+            return 0;
+        }
+        missing_bytes(&self.settings, &disk, bytes, low)
     }
 
     /// Removes images until `bytes` fit below the low threshold; none if all of them could not achieve that.
@@ -509,6 +548,11 @@ mod tests {
         assert_eq!(excess(&disk(150), &POLICY), Some(50));
         assert_eq!(excess(&disk(0), &POLICY), Some(200));
         assert_eq!(excess(&Disk::default(), &POLICY), None);
+        let off = ImageGc {
+            high_percent: 100,
+            ..POLICY
+        };
+        assert_eq!(excess(&disk(0), &off), None);
     }
 
     #[test]

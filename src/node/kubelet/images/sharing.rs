@@ -342,7 +342,7 @@ impl Puller {
     }
 
     pub(super) fn check_space(&self, bytes: u64, max_used_percent: u8) -> Result<(), SharingError> {
-        let disk = Disk::read(&self.settings.agent_dir).unwrap_or_default();
+        let disk = self.image_disk();
         (bytes == 0 || missing_bytes(&self.settings, &disk, bytes, max_used_percent) == 0)
             .then_some(())
             .ok_or(SharingError::NoSpace)

@@ -140,12 +140,7 @@ impl WorkerState {
     fn store_pod(&mut self, pod: Arc<Pod>) {
         let metadata = |pod: &Pod| {
             let metadata = &pod.metadata;
-            let resources = pod::containers(pod).map(|(_, container)| container.resources.clone());
-            (
-                metadata.labels.clone(),
-                metadata.annotations.clone(),
-                Vec::from_iter(resources),
-            )
+            (metadata.labels.clone(), metadata.annotations.clone())
         };
         let shows_itself = pod::spec(&pod).volumes.iter().flatten().any(|v| {
             v.downward_api.is_some()
@@ -447,7 +442,7 @@ mod tests {
         };
         let mut memory = WorkerState::new(with_limit("1Gi"), false);
         memory.volumes.phase = crate::plan::VolumePhase::Mounted;
-        memory.accept_pod(with_limit("2Gi"));
+        memory.accept_allocation(Allocation::of_spec(&with_limit("2Gi")));
         assert_eq!(memory.volumes.phase, crate::plan::VolumePhase::Stale);
     }
 

@@ -76,13 +76,18 @@ impl Assignments {
                 .iter()
                 .any(|c| c.name == name && !pod::is_sidecar(c))
         };
+        // An init container that runs again does so before all others, except the sidecars that precede it.
+        let earlier = pod::init_containers(pod)
+            .iter()
+            .take_while(|init| init.name != container);
+        let runs_later =
+            |name: &str| is_plain_init(container) && earlier.clone().all(|init| init.name != name);
         let (mut own, mut of_init, mut taken) = (Vec::new(), Vec::new(), Vec::new());
         for (uid, assignments) in &self.0 {
             for one in assignments.iter().filter(|one| one.resource == resource) {
                 match uid == pod::uid(pod) {
                     true if one.container == container => own.extend(&one.ids),
-                    // An init container that runs again does so before all others.
-                    true if is_plain_init(&one.container) || is_plain_init(container) => {
+                    true if is_plain_init(&one.container) || runs_later(&one.container) => {
                         of_init.extend(&one.ids)
                     }
                     _ => taken.extend(&one.ids),
@@ -171,6 +176,21 @@ mod tests {
             ("31".to_owned(), "4".to_owned())
         );
         assert_eq!(candidates(&["0", "2"]), (String::new(), String::new()));
+    }
+
+    #[test]
+    fn an_init_container_does_not_take_the_device_of_a_running_sidecar() {
+        let init = json!([{"name": "side", "restartPolicy": "Always"}, {"name": "init"}]);
+        let pod = pod_of(json!({"initContainers": init, "containers": [{"name": "a"}]}));
+        let mut all = Assignments::default();
+        all.assign("u-1", "side", "x.test/gpu", vec!["0".to_owned()]);
+        all.assign("u-1", "a", "x.test/gpu", vec!["1".to_owned()]);
+
+        let healthy = ["0", "1"].map(str::to_owned).into();
+        assert_eq!(
+            all.candidates(&pod, "init", "x.test/gpu", &healthy).reused,
+            ["1"]
+        );
     }
 
     #[test]

@@ -207,8 +207,12 @@ fn plan_family(observed: &Observed, family: Family, plan: &mut Plan) {
                 listed.map(|uids| [(keys::CUT_OFF_PODS.to_owned(), uids)].into());
             plan.push(Action::create(&slice));
         }
+        // The slices of a Service that is being deleted have no owner if they were orphaned, and then they stay.
+        for slice in &foreign {
+            plan.push(Action::delete(&**slice));
+        }
     }
-    for slice in packed.deleted.iter().chain(&foreign) {
+    for slice in &packed.deleted {
         plan.push(Action::delete(&**slice));
     }
 }

@@ -159,3 +159,23 @@ fn only_a_pod_that_lacks_nothing_but_its_node_is_listed_as_cut_off() {
     let removal = format!("\"{CUT_OFF_PODS}\":null");
     assert!(lines[0].contains(&removal), "{lines:?}");
 }
+
+#[test]
+fn orphaned_slices_stay_until_a_new_service_has_the_name() {
+    let pods = vec![backend("a", "10.42.0.2")];
+    let mut slice = created(&plan(&observed(pods.clone(), Vec::new())));
+    slice.metadata.name = Some("web-1".to_owned());
+    slice.metadata.owner_references = None;
+    let mut observed = observed(pods, vec![slice]);
+    assert_eq!(
+        plan(&observed).lines(),
+        [
+            "create endpointslices ns/web-",
+            "delete endpointslices ns/web-1"
+        ]
+    );
+
+    let service = Arc::make_mut(&mut observed.service);
+    service.metadata.deletion_timestamp = object(json!(at(1).to_string()));
+    assert!(plan(&observed).is_nothing());
+}

@@ -123,7 +123,8 @@ impl Controller<Settings> for EndpointSliceController {
 
 fn zone_of(node: &Node) -> Option<&str> {
     let labels = node.metadata.labels.as_ref()?;
-    labels.get(ZONE).map(String::as_str)
+    let zone = labels.get(ZONE)?;
+    (!zone.is_empty()).then_some(zone)
 }
 
 pub(crate) fn type_of(family: Family) -> &'static str {

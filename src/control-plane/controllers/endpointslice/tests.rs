@@ -179,3 +179,10 @@ fn orphaned_slices_stay_until_a_new_service_has_the_name() {
     service.metadata.deletion_timestamp = object(json!(at(1).to_string()));
     assert!(plan(&observed).is_nothing());
 }
+
+#[test]
+fn an_empty_zone_label_is_no_zone() {
+    let node = |zone: &str| object::<Node>(json!({"metadata": {"labels": {ZONE: zone}}}));
+    assert_eq!(zone_of(&node("attic")), Some("attic"));
+    assert_eq!(zone_of(&node("")), None);
+}

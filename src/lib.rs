@@ -35,6 +35,7 @@
 //! | `base/duration` | 0 | the parser of Go durations, pure (`util` re-exports it) |
 //! | `base/yaml` | 0 | the YAML files of users: encodings, documents, and errors that quote no password; pure |
 //! | `base/reasons` | 0 | the texts in conditions, events and errors that `sampan why`, the installer or another component reads, defined once for writer and reader; pure |
+//! | `base/message` | 0 | the values in a message to the owner: a command and its one renderer, a claim's title, text that others can set |
 //! | `base/lock` | 0 | locks between our processes that another account cannot hold; whose a process or an abstract socket is |
 //! | `base/no-histogram` | 0 | takes the place of one of openraft's dependencies, which holds 25 MiB |
 //! | `base/config` | 1 | the option table and resolved settings |
@@ -94,6 +95,7 @@
 //! - `api` and every planner are pure: time and seeds are arguments.
 //! - An intricate decision is observe → plan → execute, with a pure planner; simple reconcilers write directly.
 //! - A controller sees its own writes: the runtime waits until its caches show them, for a bounded time.
+//! - A command, a title or others' text enters a message as a value of `message`. Nothing rewrites the finished text.
 //! - Nothing sleeps for luck or polls where an event exists.
 //! - All state of a node derives from its `--data-dir`; every change to the host is recorded in the journal first.
 //!

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::support::cargo_metadata;
 
 /// Below every layer: any crate may use these.
-const SHARED: [&str; 4] = ["duration", "yaml", "reasons", "lock"];
+const SHARED: [&str; 5] = ["duration", "yaml", "reasons", "lock", "message"];
 
 /// Actors: never each other, never the store, never the API server.
 const ACTOR: &str = "client netlink cri host";
@@ -21,6 +21,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("lock", ""),
     ("api", ""),
     ("util", ""),
+    ("message", "util"),
     ("types", "api util"),
     ("config", "util"),
     ("pki", "util"),

@@ -1,0 +1,355 @@
+//! A command that a message offers, and the one renderer of all of them.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use sampan_util::text::{bounded, shell_word};
+
+use crate::Style;
+use crate::untrusted::MAX_BYTES;
+
+const PLACEHOLDER: &str = "{}";
+
+/// What precedes a further command in a stored line.
+const STORED_SEPARATORS: [&str; 2] = [" | ", "; then: "];
+
+/// How a template names each of our programs. The first match counts.
+const PROGRAMS: [(&str, Program); 4] = [
+    ("sampan compose", Program::Compose),
+    ("sampan kubectl", Program::WrappedKubectl),
+    ("sampan", Program::Sampan),
+    ("kubectl", Program::Kubectl),
+];
+
+/// Builds a [`Command`] from a template. Each `{}` takes a value, which the shell reads back whole and never runs.
+///
+/// `command!(start; "--to {}", node)` adds arguments to another command.
+#[macro_export]
+macro_rules! command {
+    ($template:literal $(, $value:expr)* $(,)?) => {{
+        $crate::command!(@check $template $(, $value)*);
+        $crate::Command::new($template, &[$(&$value),*])
+    }};
+    (@check $template:literal $(, $value:expr)*) => {
+        const _: () = assert!($crate::count_placeholders($template) == <[&str]>::len(&[$(stringify!($value)),*]));
+    };
+    ($start:expr; $template:literal $(, $value:expr)* $(,)?) => {{
+        $crate::command!(@check $template $(, $value)*);
+        $crate::Command::with_values($start, $template, &[$(&$value),*])
+    }};
+}
+
+/// Lets [`command!`] check its number of values at compile time.
+#[doc(hidden)]
+pub const fn count_placeholders(template: &str) -> usize {
+    let bytes = template.as_bytes();
+    let mut count = 0;
+    let mut index = 1;
+    while index < bytes.len() {
+        if bytes[index - 1] == b'{' && bytes[index] == b'}' {
+            count += 1;
+        }
+        index += 1;
+    }
+    count
+}
+
+/// A program, its arguments, and the app that it concerns. It is displayed in the [current style](Style::current).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Command {
+    program: Program,
+    /// Whether it needs `sudo` in every style, as when it is typed on another machine.
+    needs_root: bool,
+    arguments: Vec<Part>,
+    app: Option<Box<App>>,
+    /// Its reader's, if that differs from the current one.
+    style: Option<Box<Style>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Program {
+    Sampan,
+    Compose,
+    Kubectl,
+    /// `sampan kubectl` in every style.
+    WrappedKubectl,
+    /// One of the host's, whose name is the first argument.
+    Other,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Part {
+    /// Our own words, with their spaces and shell syntax.
+    Words(Cow<'static, str>),
+    Value(String),
+    /// A further command of the line.
+    Command(Command),
+}
+
+/// An app is its namespace and its name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct App {
+    namespace: String,
+    name: String,
+    /// The directory in which the command runs, if that is known.
+    directory: Option<PathBuf>,
+}
+
+impl Command {
+    /// Use [`command!`], which checks the number of values.
+    pub fn new(template: &'static str, values: &[&dyn fmt::Display]) -> Self {
+        let (mut command, rest) = Self::split_program(template);
+        command.push(rest, values);
+        command
+    }
+
+    /// A command that a server or a node has stored as text, already quoted. Never pass what a namespace's editor can write.
+    pub fn stored(line: &str) -> Self {
+        let line = &bounded(line, MAX_BYTES);
+        for separator in STORED_SEPARATORS {
+            if let Some((first, rest)) = line
+                .split_once(separator)
+                .filter(|(first, _)| !first.contains('\''))
+            {
+                return Self::stored(first).then(separator, Self::stored(rest));
+            }
+        }
+        let (mut command, rest) = Self::split_program(line);
+        command.arguments.push(Part::Words(rest.to_owned().into()));
+        command
+    }
+
+    /// The program at the start of a line, and the rest of the line.
+    fn split_program(line: &str) -> (Self, &str) {
+        let without_sudo = line.strip_prefix("sudo ");
+        let line = without_sudo.unwrap_or(line);
+        let known = PROGRAMS.iter().find_map(|(name, program)| {
+            let rest = line.strip_prefix(name)?;
+            (rest.is_empty() || rest.starts_with(' ')).then_some((*program, rest))
+        });
+        let (program, rest) = known.unwrap_or((Program::Other, line));
+        let command = Self {
+            program,
+            needs_root: without_sudo.is_some(),
+            arguments: Vec::new(),
+            app: None,
+            style: None,
+        };
+        (command, rest)
+    }
+
+    fn push(&mut self, template: &'static str, values: &[&dyn fmt::Display]) {
+        let mut values = values.iter();
+        for words in template.split(PLACEHOLDER) {
+            self.arguments.push(Part::Words(words.into()));
+            self.arguments
+                .extend(values.next().map(|value| Part::Value(format!("{value:#}"))));
+        }
+    }
+
+    /// Use [`command!`], which checks the number of values.
+    #[must_use]
+    pub fn with_values(mut self, template: &'static str, values: &[&dyn fmt::Display]) -> Self {
+        self.push(" ", &[]);
+        self.push(template, values);
+        self
+    }
+
+    /// Adds arguments that have no value in them.
+    #[must_use]
+    pub fn with(self, words: &'static str) -> Self {
+        self.with_values(words, &[])
+    }
+
+    /// Adds a shell comment, which ends the line.
+    #[must_use]
+    pub fn comment(self, text: &'static str) -> Self {
+        self.with("  #").with(text)
+    }
+
+    /// Adds another command after a separator, such as ` && `.
+    #[must_use]
+    pub fn then(mut self, separator: &'static str, next: Self) -> Self {
+        self.push(separator, &[]);
+        self.arguments.push(Part::Command(next));
+        self
+    }
+
+    /// Names the app: a Compose command gets the flags of that project, and any other `NAME -n NAMESPACE`.
+    #[must_use]
+    pub fn about(mut self, namespace: &str, name: &str) -> Self {
+        self.app = Some(Box::new(App {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            directory: None,
+        }));
+        if self.program == Program::Compose {
+            return self;
+        }
+        self.with_values("{} -n {}", &[&name, &namespace])
+    }
+
+    /// Says that the command runs in this directory of its app, which may make a flag needless.
+    #[must_use]
+    pub fn in_directory(mut self, directory: &Path) -> Self {
+        if let Some(app) = &mut self.app {
+            app.directory = Some(directory.to_owned());
+        }
+        self
+    }
+
+    /// Makes it display for a reader other than that of this process.
+    #[must_use]
+    pub fn in_style(mut self, style: Style) -> Self {
+        self.style = Some(Box::new(style));
+        self
+    }
+
+    /// The line to type.
+    pub fn render(&self, style: &Style) -> String {
+        let is_ours = match self.program {
+            Program::Other => false,
+            Program::Kubectl => style.wraps_kubectl,
+            Program::Sampan | Program::Compose | Program::WrappedKubectl => true,
+        };
+        let mut line = String::new();
+        if self.needs_root || (is_ours && style.uses_sudo) {
+            line += "sudo ";
+        }
+        line += match self.program {
+            Program::Sampan => "sampan",
+            Program::Compose => "sampan compose",
+            Program::Kubectl if !is_ours => "kubectl",
+            Program::Kubectl | Program::WrappedKubectl => "sampan kubectl",
+            Program::Other => "",
+        };
+        if self.program == Program::Compose {
+            for (flag, value) in self.project_flags(style) {
+                line += &format!(" {flag} {}", shell_word(&value));
+            }
+        }
+
+        for part in &self.arguments {
+            match part {
+                Part::Words(words) => line += words,
+                Part::Value(value) => line += &quoted(value, line.ends_with(' ')),
+                Part::Command(command) => line += &command.render(style),
+            }
+        }
+        line
+    }
+
+    /// The flags that choose the project of a Compose command. Without an app, that is the project of the running command.
+    ///
+    /// Nothing records yet how a project was started. Once something does, its files, env files and profiles belong here.
+    fn project_flags(&self, style: &Style) -> Vec<(&'static str, String)> {
+        let Some(app) = &self.app else {
+            return style.project_flags.clone();
+        };
+        if app
+            .directory
+            .as_ref()
+            .is_some_and(|directory| directory.ends_with(&app.name))
+        {
+            return Vec::new();
+        }
+        vec![("-p", app.name.clone())]
+    }
+}
+
+/// A value as the shell must read it.
+fn quoted(value: &str, starts_word: bool) -> String {
+    // Quotes do not keep a word from being an option. With `./`, a path means the same, and a name stays invalid.
+    if starts_word && value.starts_with('-') {
+        return quoted(&format!("./{value}"), false);
+    }
+    if value.len() > MAX_BYTES {
+        return shell_word(&bounded(value, MAX_BYTES));
+    }
+    shell_word(value)
+}
+
+/// A command without values.
+impl From<&'static str> for Command {
+    fn from(template: &'static str) -> Self {
+        Self::new(template, &[])
+    }
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.pad(&self.render(self.style.as_deref().unwrap_or(&Style::current())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::Untrusted;
+
+    #[test]
+    fn a_next_step_is_typed_as_the_running_command_was() {
+        let style = Style {
+            project_flags: vec![("-f", "/srv/my app.yaml".to_owned())],
+            ..Style::SERVER
+        };
+        let up = command!("sampan compose up").about("b", "b");
+        #[rustfmt::skip]
+        let cases = [
+            (command!("sampan backup now"), "sampan backup now", "sudo sampan backup now"),
+            (command!("sudo sampan why"), "sudo sampan why", "sudo sampan why"),
+            (command!("kubectl get pv"), "kubectl get pv", "sudo sampan kubectl get pv"),
+            (command!("sampan kubectl cp"), "sampan kubectl cp", "sudo sampan kubectl cp"),
+            (command!("ip route").comment("here"), "ip route   # here", "ip route   # here"),
+            (command!("sampan compose logs"), "sampan compose logs", "sudo sampan compose -f '/srv/my app.yaml' logs"),
+            (up.clone(), "sampan compose -p b up", "sudo sampan compose -p b up"),
+            (up.in_directory(Path::new("/srv/b")), "sampan compose up", "sudo sampan compose up"),
+            (command!("sampan app undo").about("b", "a"), "sampan app undo a -n b", "sudo sampan app undo a -n b"),
+            (Command::stored("kubectl a\nb | kubectl c"), "kubectl a b | kubectl c", "sudo sampan kubectl a b | sudo sampan kubectl c"),
+            (
+                command!("cd {}", "kubectl ").then(" && ", command!(command!("sampan why"); "pod/{}", "sampan")),
+                "cd 'kubectl ' && sampan why pod/sampan",
+                "cd 'kubectl ' && sudo sampan why pod/sampan",
+            ),
+        ];
+        for (command, plain, styled) in cases {
+            assert_eq!(command.render(&Style::PLAIN), plain);
+            assert_eq!(command.render(&style), styled);
+        }
+    }
+
+    #[test]
+    fn a_shell_reads_each_value_back_whole() {
+        for value in [
+            "",
+            "a b",
+            "$(echo run)",
+            "`echo run`",
+            "it's; echo {}",
+            "a\n\x1b[2J",
+            "# ~ *",
+        ] {
+            let line =
+                command!("printf '<%s>' {} --to={} end", Untrusted::new(value), value).to_string();
+            assert!(!line.contains(['`', '\n', '\x1b']), "{line}");
+            let output = std::process::Command::new("bash")
+                .args(["-c", &line])
+                .output()
+                .unwrap();
+            assert_eq!(
+                String::from_utf8(output.stdout).unwrap(),
+                format!("<{value}><--to={value}><end>")
+            );
+        }
+    }
+
+    #[test]
+    fn a_value_is_no_option_and_pushes_no_argument_out() {
+        let delete = |name: &str| command!("kubectl delete pvc {} -n guest", name).to_string();
+        assert_eq!(delete("--all"), "kubectl delete pvc ./--all -n guest");
+        let long = delete(&"a".repeat(600_000));
+        assert!(long.len() < 2 * MAX_BYTES && long.ends_with("a... -n guest"));
+    }
+}

@@ -1,0 +1,70 @@
+//! Text that others or older nodes can set.
+
+use std::fmt;
+
+use sampan_util::text::bounded;
+
+/// As long as the longest path, so that no valid value is cut.
+pub(crate) const MAX_BYTES: usize = 4096;
+
+/// A name, a path or a message that we have not chosen. It is shown as one bounded line without escape sequences.
+///
+/// It only borrows the text, so decisions and JSON keep the whole value. The alternate format is the whole value too:
+/// that is how a [`Command`](crate::Command) takes its arguments.
+#[derive(Debug, Clone, Copy)]
+pub struct Untrusted<'a> {
+    text: &'a str,
+    keeps_backquotes: bool,
+}
+
+impl<'a> Untrusted<'a> {
+    /// Text from a user. It loses its backquotes, because those mark the commands that we offer.
+    pub fn new(text: &'a str) -> Self {
+        Self {
+            text,
+            keeps_backquotes: false,
+        }
+    }
+
+    /// A message from one of our nodes, of any version. It may offer a command of its own.
+    pub fn from_node(text: &'a str) -> Self {
+        Self {
+            text,
+            keeps_backquotes: true,
+        }
+    }
+}
+
+impl fmt::Display for Untrusted<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if out.alternate() {
+            return out.write_str(self.text);
+        }
+        let line = bounded(self.text, MAX_BYTES);
+        if self.keeps_backquotes {
+            out.pad(&line)
+        } else {
+            out.pad(&line.replace('`', "'"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_forges_no_line_and_no_command() {
+        let text = "x\n  next: `reboot`\x1b[2J";
+        assert_eq!(Untrusted::new(text).to_string(), "x   next: 'reboot' [2J");
+        assert_eq!(
+            Untrusted::from_node(text).to_string(),
+            "x   next: `reboot` [2J"
+        );
+        assert_eq!(format!("{:#}", Untrusted::new(text)), text);
+        assert_eq!(
+            Untrusted::new(&"a".repeat(70_000)).to_string().len(),
+            MAX_BYTES
+        );
+    }
+}

@@ -17,6 +17,9 @@ use crate::UpdatesError;
 /// Sampan's own helper images come with the executable.
 const BUILT_IN: &str = "sampan.io/";
 
+/// A registry accepts 255 bytes of name and 128 of tag, and a digest has up to 135.
+const MAX_IMAGE_BYTES: usize = 520;
+
 /// The objects that say which images run.
 #[derive(Debug, Default)]
 pub struct Inventory {
@@ -115,7 +118,9 @@ impl Inventory {
             let own = pods.get(&(workload.namespace(), workload_of(workload)));
             let own = own.map_or(&[][..], Vec::as_slice);
             for container in containers(workload) {
-                if !container.text("image").starts_with(BUILT_IN) {
+                let image = container.text("image");
+                // The API accepts any text, which no node can pull and which would fill the record of all apps.
+                if !image.starts_with(BUILT_IN) && is_reference(image) {
                     images.extend(self.versions(workload, container, own));
                 }
             }
@@ -169,6 +174,14 @@ impl Inventory {
         }
         versions.into_values().collect()
     }
+}
+
+/// Whether the text can name an image.
+fn is_reference(text: &str) -> bool {
+    text.len() <= MAX_IMAGE_BYTES
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b'`')
 }
 
 /// The tag of a container's image, if it was `compose up` that added the digest. `namespace` is that of the project.
@@ -311,6 +324,13 @@ pub(crate) mod tests {
             assert_eq!(found, [(name, &version)]);
         }
         assert!(project("app:1@sha256:a").images()[0].nodes.contains("pi"));
+    }
+
+    #[test]
+    fn text_that_no_node_can_pull_is_no_image() {
+        for text in ["a".repeat(600_000), "a\nb".to_owned()] {
+            assert_eq!(chart(&text, "").images(), []);
+        }
     }
 
     #[test]

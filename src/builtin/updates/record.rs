@@ -1,5 +1,7 @@
 //! The result of the last check, as the custom resource `updatechecks.images.sampan.io`. Its CRD comes with the first check.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::client::target_of;
@@ -13,8 +15,9 @@ use crate::UpdatesError;
 use crate::inventory::{UsedImage, Version};
 
 const FORMAT: u64 = 1;
-/// Keeps the object well below the store's limit.
+/// These keep the object well below the store's limit.
 const MAX_IMAGES: usize = 800;
+const MAX_BYTES: usize = 800_000;
 const MAX_CONFLICTS: u32 = 5;
 
 /// What is known of newer images, for the whole cluster.
@@ -131,8 +134,26 @@ impl UpdateCheck {
                 self.images.push(result.clone());
             }
         }
+
+        // If not all fit, the namespaces take turns, so that one with many images crowds no other out.
         self.images.sort_by_key(|image| image.update.is_none());
-        self.images.truncate(MAX_IMAGES);
+        let mut counts = BTreeMap::new();
+        let mut ranked = Vec::from_iter(self.images.drain(..).map(|image| {
+            let count = counts.entry(image.namespace.clone()).or_insert(0_usize);
+            *count += 1;
+            (*count, image)
+        }));
+        ranked.sort_by_key(|(turn, _)| *turn);
+
+        let mut free = MAX_BYTES;
+        for (_, image) in ranked {
+            if let Some(left) = free.checked_sub(json!(image).to_string().len())
+                && self.images.len() < MAX_IMAGES
+            {
+                free = left;
+                self.images.push(image);
+            }
+        }
     }
 }
 
@@ -235,6 +256,21 @@ pub(crate) mod tests {
             ["notes"]
         );
         Ok(())
+    }
+
+    #[test]
+    fn one_namespace_crowds_no_other_out() {
+        let own = chart("app:1", "app@sha256:a").images().remove(0);
+        let guest = |index: usize| CheckedImage {
+            namespace: "guest".to_owned(),
+            image: format!("{index}{}", "a".repeat(1200)),
+            ..outdated(&own)
+        };
+        let results = Vec::from_iter((0..MAX_IMAGES).map(guest).chain([outdated(&own)]));
+        let mut record = UpdateCheck::default();
+        record.merge(&results, &[]);
+        assert!(record.images.contains(&outdated(&own)));
+        assert!(json!(record).to_string().len() < MAX_BYTES + 2 * MAX_IMAGES);
     }
 
     #[test]

@@ -111,7 +111,9 @@ impl Period {
 
 fn moment(text: &str, now: &Zoned, default: Time) -> Option<Timestamp> {
     let text = Vec::from_iter(text.split_whitespace()).join(" ");
-    if let Ok(exact) = text.parse() {
+    if let Ok(exact) = text.parse()
+        && !has_dash_after_hour(&text)
+    {
         return Some(exact);
     }
     if text.contains('[') {
@@ -138,6 +140,13 @@ fn moment(text: &str, now: &Zoned, default: Time) -> Option<Timestamp> {
     let (text, zone) = with_zone.unwrap_or((text.as_str(), now.time_zone().clone()));
     let now = zone.to_datetime(now.timestamp());
     zone.to_timestamp(local(text, now, default)?).ok()
+}
+
+/// Whether the time is like `09-15`. That is meant as a quarter past, but the standard makes it an hour and an offset.
+fn has_dash_after_hour(text: &str) -> bool {
+    let time = text.rsplit([' ', 'T', 't']).next().unwrap_or_default();
+    time.split_once('-')
+        .is_some_and(|(hour, _)| hour.len() == 2)
 }
 
 /// `3h`, `2 Days Ago` or `a month ago`.
@@ -235,6 +244,11 @@ mod tests {
             (
                 "9:00|09:00:00|9am|today 9:00|2026-07-02 9:00|240m",
                 "07-02T07:00:00",
+            ),
+            ("2026-07-02T04:00-03|2026-07-02 09+02", "07-02T07:00:00"),
+            (
+                "2026-07-01 09-15|2026-07-01T09-05|20260701t09-15|2026-07-01 09-15-30|today 9-15",
+                "",
             ),
             ("12am|midnight", "07-01T22:00:00"),
             (

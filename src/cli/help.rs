@@ -1,6 +1,7 @@
 //! The first page of help, and advice for the commands that people know from other tools.
 
 use clap::Command;
+use clap::error::{ContextKind, ErrorKind};
 
 /// The commands by task, the first steps first.
 #[rustfmt::skip]
@@ -38,7 +39,97 @@ pub(crate) fn advice_for(word: &str) -> Option<String> {
         "start" | "stop" | "restart" => format!("For an app, run `sampan compose {word}`. For Sampan itself, run `sudo systemctl {word} sampan`."),
         "up" | "down" | "exec" | "run" | "pull" => format!("Run `sampan compose {word}` in the app's directory."),
         "get" | "apply" | "describe" | "delete" | "top" => format!("Run `sampan kubectl {word}`."),
-        "ls" | "list" | "ps" => "Run `sampan app list`.".to_owned(),
+        "ls" | "list" | "ps" | "stats" => "Run `sampan app list`.".to_owned(),
+        "system" | "df" => "For disk use, run `sampan app list`, `sampan volume list` or `sampan image list`.".to_owned(),
+        "images" => "Run `sampan image list`.".to_owned(),
+        "load" | "build" => "Build the image elsewhere, and load it with `sampan image import`.".to_owned(),
+        "rm" => "Run `sampan compose down` in the app's directory, which keeps all volumes.".to_owned(),
+        "cp" => "Run `sampan kubectl cp`.".to_owned(),
+        "login" => "Nodes pull with the credentials in their registries.yaml, or with a Pod's imagePullSecrets.".to_owned(),
+        "helm" => "Run Helm itself, with the kubeconfig that `sampan kubeconfig` prints.".to_owned(),
         _ => return None,
     })
+}
+
+/// Docker's subcommands. One that we lack is no typing error, so the one of ours that looks most like it is no advice.
+#[rustfmt::skip]
+const DOCKER_WORDS: &[&str] = &[
+    "attach", "build", "commit", "cp", "create", "df", "diff", "down", "events", "exec", "export", "history", "info", "inspect",
+    "kill", "load", "login", "logout", "network", "pause", "port", "prune", "ps", "pull", "push", "remove", "rename", "restart",
+    "rm", "rmi", "run", "save", "search", "start", "stats", "stop", "tag", "top", "unpause", "up", "update", "wait",
+];
+
+/// What to type instead of one of Docker's words after `sampan PARENT`.
+fn advice_below(parent: &str, word: &str) -> Option<&'static str> {
+    Some(match (parent, word) {
+        ("app", "start" | "stop" | "up" | "down" | "exec" | "run" | "pull") => {
+            "`sampan compose` has that, in the app's directory. For other apps, use `sampan kubectl`."
+        }
+        ("app", "ps" | "stats" | "top" | "inspect") => "Run `sampan app list`.",
+        ("app", "update") => {
+            "`sampan app updates` looks for newer images, and prints the commands that apply them."
+        }
+        ("app", "rm") => "`sampan app remove` removes an app, and prints the way back.",
+        ("volume", "rm" | "remove" | "prune") => {
+            "A volume goes to the trash with its claim: see `sampan kubectl delete pvc`, and `sampan volume trash`."
+        }
+        ("volume", "inspect" | "df") => "Run `sampan volume list`.",
+        ("image", "prune" | "rm" | "rmi" | "remove") => {
+            "Nodes delete unused images when their disks fill. `sampan crictl rmi` deletes one now."
+        }
+        ("image", "load" | "build") => {
+            "Build the image elsewhere, and load it with `sampan image import`."
+        }
+        _ => return None,
+    })
+}
+
+/// Replaces the parser's guess at one of Docker's words with advice. `parent` is the first argument.
+pub(crate) fn with_advice(error: clap::Error, parent: &str) -> clap::Error {
+    let word = error
+        .get(ContextKind::InvalidSubcommand)
+        .map(ToString::to_string);
+    let Some(word) = word.filter(|word| DOCKER_WORDS.contains(&word.as_str())) else {
+        return error;
+    };
+    let path = if word == parent {
+        "sampan".to_owned()
+    } else {
+        format!("sampan {parent}")
+    };
+    let advice =
+        advice_below(parent, &word).map_or_else(|| format!("See `{path} --help`."), str::to_owned);
+    clap::Error::raw(
+        ErrorKind::InvalidSubcommand,
+        format!("`{path}` has no `{word}`. {advice}\n"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use super::*;
+
+    fn refusal(line: &str) -> String {
+        let arguments = Vec::from_iter(line.split_whitespace().map(OsString::from));
+        let error = crate::parse(&arguments).err();
+        let error = error.filter(|error| error.kind() == ErrorKind::InvalidSubcommand);
+        error.map(|error| error.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn no_word_of_dockers_leads_to_a_command_that_replaces_data() {
+        for parent in ["", "app", "volume", "image", "backup", "node"] {
+            for word in DOCKER_WORDS {
+                let text = refusal(&format!("sampan {parent} {word}"));
+                for replacing in ["restore", "promote", "undo", "uninstall", "similar"] {
+                    assert!(!text.contains(replacing), "{parent} {word}: {text}");
+                }
+            }
+        }
+        assert!(refusal("sampan app stop web").contains("`sampan compose` has that"));
+        assert!(refusal("sampan volume rm data").contains("`sampan volume trash`"));
+        assert!(refusal("sampan app restor").contains("'restore'"));
+    }
 }

@@ -298,7 +298,10 @@ pub fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
         ));
     }
     let named = find(word);
-    command_with(named.map_or(COMMANDS, std::slice::from_ref)).try_get_matches_from(arguments)
+    let command = command_with(named.map_or(COMMANDS, std::slice::from_ref));
+    command
+        .try_get_matches_from(arguments)
+        .map_err(|error| help::with_advice(error, word))
 }
 
 fn find(name: &str) -> Option<&'static Subcommand> {

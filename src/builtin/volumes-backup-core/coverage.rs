@@ -56,8 +56,9 @@ pub fn uncovered(
         };
         (Frequency::of(claim).0 != Frequency::Never).then(|| UncoveredData {
             description: format!(
-                "claim {} is not backed up: {name} {reason}",
-                claim_name(&key)
+                "claim {} is not backed up: {} {reason}",
+                sampan_message::Title::of_key(&claim_name(&key)),
+                sampan_message::Untrusted::new(name)
             ),
             namespace: key.namespace,
         })
@@ -87,7 +88,7 @@ fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
             namespace: namespace.to_owned(),
             description: format!(
                 "hostPath {} on node {node}, writable in namespace {namespace}, is not backed up",
-                source.path.escape_debug()
+                sampan_message::Untrusted::new(&source.path)
             ),
         })
     })
@@ -102,7 +103,7 @@ mod tests {
 
     #[test]
     fn other_claims_and_writable_host_paths_are_named_once() {
-        let claims = [("a", "pvc-a", "true"), ("b", "nfs", "true"), ("c", "", "true"), ("d", "cache", "false")].map(|(name, volume, backup)| {
+        let claims = [("a", "pvc-a", "true"), ("b", "nfs\nforged", "true"), ("c", "", "true"), ("d", "cache", "false")].map(|(name, volume, backup)| {
             let metadata = json!({"namespace": "home", "name": name, "annotations": {"sampan.io/backup": backup}});
             from_value(json!({"metadata": metadata, "spec": {"volumeName": volume}})).unwrap()
         });
@@ -116,7 +117,7 @@ mod tests {
         assert_eq!(
             Vec::from_iter(found.into_iter().map(|one| one.description)),
             [
-                "claim home/b is not backed up: nfs is not a local-path volume",
+                "claim home/b is not backed up: nfs forged is not a local-path volume",
                 "hostPath /srv on node pi, writable in namespace home, is not backed up",
             ]
         );

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_message::Untrusted;
 use sampan_types::app::{App, AppKind, volume_title, workload_of};
 use sampan_types::keys;
 use serde_json::Value;
@@ -137,7 +138,7 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
             contents
                 .claims
                 .entry(name.to_owned())
-                .or_insert_with(|| name.to_owned());
+                .or_insert_with(|| Untrusted::new(name).to_string());
         }
         for claim in claims.iter().filter(|claim| {
             claim.namespace() == object.namespace() && workload::uses_claim(object, claim.name())

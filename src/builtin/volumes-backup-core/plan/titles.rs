@@ -248,10 +248,15 @@ impl VolumeTitles {
     /// `word` is `NAME` or `NAMESPACE/NAME`.
     fn replacement(&self, word: &str) -> Option<String> {
         let (namespace, name) = word.split_once('/').unzip();
+        // Any other name could be an ordinary word, or that of another namespace's object.
+        let has_hash = word
+            .rsplit_once('-')
+            .is_some_and(|(_, hash)| u64::from_str_radix(hash, 16).is_ok());
         let mut titles = self.entries.iter().filter_map(|entry| {
             let is_named = entry.claim.name == name.unwrap_or(word)
                 && namespace.is_none_or(|namespace| namespace == entry.claim.namespace);
-            is_named.then_some(&entry.title)
+            let is_of_project = self.projects.contains_key(&entry.claim.namespace);
+            (is_named && has_hash && is_of_project).then_some(&entry.title)
         });
         let title = titles
             .next()

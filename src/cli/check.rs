@@ -42,8 +42,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     });
     // A lookup of the server's name may still hang.
     runtime.shutdown_background();
-    let report = sampan_check::run(&settings, &is_disabled, &probes, Some(largest_paths));
-    let mut report = problems::with_typed_commands(report);
+    let mut report = sampan_check::run(&settings, &is_disabled, &probes, Some(largest_paths));
+
     let node = sampan_data_dir::stored_node_name(&settings).unwrap_or_default();
     let of_cluster = problems::lines(&list, &node, &report);
     let error = |subject, message| Finding {

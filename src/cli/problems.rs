@@ -6,7 +6,8 @@ use std::time::Duration;
 use sampan_check::Report;
 use sampan_config::Settings;
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, check_key};
-use sampan_diagnose::{Layer, LocalNode, Source, next_step};
+use sampan_diagnose::{Layer, LocalNode, Source};
+use sampan_message::Untrusted;
 use sampan_reasons::status::PROBLEMS_LINE;
 use serde_json::{Value, json};
 
@@ -50,14 +51,6 @@ pub(crate) async fn fetch(settings: &Settings) -> Result<ProblemList, String> {
     }
     let list = tokio::time::timeout(TIMEOUT - NOTICE_DELAY, list).await;
     list.map_err(|_| format!("no result within {TIMEOUT:?}; run `sudo sampan why`"))
-}
-
-/// The findings of this machine, with their commands as they are typed after the installation.
-pub(crate) fn with_typed_commands(mut report: Report) -> Report {
-    for finding in &mut report.findings {
-        finding.message = next_step::sentence_on_server(&finding.message);
-    }
-    report
 }
 
 /// A store that serves no reads or takes no writes, so that no Pod can start.
@@ -126,7 +119,7 @@ pub(crate) fn lines(list: &Result<ProblemList, String>, node: &str, own: &Report
         list.unchecked
             .iter()
             .take(MAX_AFFECTED)
-            .map(|what| format!("unchecked: {what}")),
+            .map(|what| format!("unchecked: {}", Untrusted::from_node(what))),
     );
     if list.unchecked.len() > MAX_AFFECTED {
         lines.push(format!(

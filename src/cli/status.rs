@@ -95,7 +95,7 @@ fn report(installation: Installation, is_quiet: bool, out: &mut Output) -> anyho
     };
     let scan = (!is_quiet).then_some(largest_paths as sampan_check::DiskScanner);
     let checked = sampan_check::run(&settings, &is_disabled, &probes, scan);
-    let checked = problems::with_typed_commands(checked);
+
     let ready_word = (!is_quiet).then(|| problems::ready(&list, &checked));
     let ready = runtime.block_on(show_readiness(&settings, ready_word, out));
     // A scan of the disk may still run.

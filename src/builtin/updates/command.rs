@@ -3,47 +3,62 @@
 use std::path::Path;
 
 use sampan_api::json::Json as _;
+use sampan_message::{Command, command};
 use sampan_types::app::AppKind;
 use sampan_types::keys;
-use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use crate::inventory::UsedImage;
 
 /// Pulls the tags of the Compose project with this Namespace, and applies them.
-pub fn for_project(namespace: &Value) -> String {
+pub fn for_project(namespace: &Value) -> Command {
+    pull_and(namespace, command!("sudo sampan compose up"))
+}
+
+/// Like [`for_project`], for an update that the owner has undone.
+pub fn for_project_again(namespace: &Value) -> Command {
+    pull_and(namespace, command!("sudo sampan compose up --update-again"))
+}
+
+fn pull_and(namespace: &Value, up: Command) -> Command {
     let directory = namespace.annotation(keys::COMPOSE_DIRECTORY).unwrap_or(".");
     let project = namespace
         .annotation(keys::COMPOSE_NAME)
         .unwrap_or(namespace.name());
-    let compose = if Path::new(directory).ends_with(project) {
-        "sudo sampan compose".to_owned()
-    } else {
-        format!("sudo sampan compose -p {}", shell_word(project))
+    let in_project = |command: Command| {
+        command
+            .about(namespace.name(), project)
+            .in_directory(Path::new(directory))
     };
-    format!(
-        "cd {} && {compose} pull && {compose} up",
-        shell_word(directory)
-    )
+    command!("cd {}", directory)
+        .then(" && ", in_project(command!("sudo sampan compose pull")))
+        .then(" && ", in_project(up))
 }
 
 /// Gives a container the image with this digest. `namespace` is that of its app.
-pub fn for_image(image: &UsedImage, digest: &str, namespace: &Value) -> String {
+pub fn for_image(image: &UsedImage, digest: &str, namespace: &Value) -> Command {
     if image.app.kind == AppKind::ComposeProject {
         return for_project(namespace);
     }
     let kind = image.workload.split('/').next().unwrap_or_default();
-    let workload = format!(
-        "{} -n {}",
-        shell_word(&image.workload.to_lowercase()),
-        shell_word(&image.app.namespace)
-    );
+    let workload = image.workload.to_lowercase();
+    let namespace = &image.app.namespace;
     if image.is_always_pulled && ["Deployment", "StatefulSet", "DaemonSet"].contains(&kind) {
-        return format!("sudo sampan kubectl rollout restart {workload}");
+        return command!(
+            "sudo sampan kubectl rollout restart {} -n {}",
+            workload,
+            namespace
+        );
     }
     // A restart would start the node's cached image again.
-    let assignment = shell_word(&format!("{}={}@{digest}", image.container, image.name));
-    format!("sudo sampan kubectl set image {workload} {assignment}   # pins it")
+    let assignment = format!("{}={}@{digest}", image.container, image.name);
+    command!(
+        "sudo sampan kubectl set image {} -n {} {}",
+        workload,
+        namespace,
+        assignment
+    )
+    .comment("pins it")
 }
 
 #[cfg(test)]
@@ -57,12 +72,12 @@ mod tests {
     fn a_project_is_named_unless_its_directory_names_it() {
         let mut namespace = project("app:1").namespaces.remove(0);
         assert_eq!(
-            for_project(&namespace),
+            for_project(&namespace).to_string(),
             "cd /srv/notes && sudo sampan compose pull && sudo sampan compose up"
         );
         namespace["metadata"]["annotations"][keys::COMPOSE_DIRECTORY] = json!("/srv/my $(apps)");
         assert_eq!(
-            for_project(&namespace),
+            for_project(&namespace).to_string(),
             "cd '/srv/my $(apps)' && sudo sampan compose -p notes pull && sudo sampan compose -p notes up"
         );
     }
@@ -70,13 +85,13 @@ mod tests {
     #[test]
     fn a_restart_is_offered_only_if_it_pulls() {
         let mut image = chart("app:1", "app@sha256:a").images().remove(0);
-        let command = for_image(&image, "sha256:b", &Value::Null);
+        let command = for_image(&image, "sha256:b", &Value::Null).to_string();
         assert!(command.starts_with("sudo sampan kubectl set image deployment/web -n home "));
         assert!(command.contains("main=app:1@sha256:b"), "{command}");
 
         image.is_always_pulled = true;
         assert_eq!(
-            for_image(&image, "sha256:b", &Value::Null),
+            for_image(&image, "sha256:b", &Value::Null).to_string(),
             "sudo sampan kubectl rollout restart deployment/web -n home"
         );
     }

@@ -115,13 +115,10 @@ impl LookupTransport for NodeProxy<'_> {
 fn command_of(report: &CheckReport, image: &UsedImage, result: &CheckedImage) -> Option<String> {
     let namespace = report.inventory.namespace(&image.app.namespace);
     if result.status == CheckStatus::Undone {
-        return Some(format!(
-            "{} --update-again",
-            command::for_project(namespace)
-        ));
+        return Some(command::for_project_again(namespace).to_string());
     }
     let update = result.update.as_ref()?;
-    Some(command::for_image(image, &update.digest, namespace))
+    Some(command::for_image(image, &update.digest, namespace).to_string())
 }
 
 fn to_json(report: &CheckReport) -> Value {

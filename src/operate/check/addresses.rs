@@ -48,7 +48,7 @@ impl Addresses {
         let lost = self.node_ips.iter().filter(is_lost).map(|ip| {
             format!(
                 "--node-ip names {ip}, which this machine does not have. If its address has changed, run: \
-                 sampan install --node-ip=NEW-ADDRESS"
+                 sudo sampan install --node-ip=NEW-ADDRESS"
             )
         });
 
@@ -59,7 +59,7 @@ impl Addresses {
         let foreign = foreign.map(|(option, ip)| {
             format!(
                 "--{option} names {ip}, which is outside this machine's networks. If the network has changed, run on every \
-                 server: sampan install --{option}=NEW-VALUE"
+                 server: sudo sampan install --{option}=NEW-VALUE"
             )
         });
         lost.chain(foreign).collect()

@@ -25,10 +25,10 @@ fn advice(link: NodeLink, interface: Option<&str>, round_trip: Option<Duration>)
     let is_modem = |name: &&str| MODEM_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     match (link, interface.filter(is_modem)) {
         (NodeLink::Lan, Some(modem)) => Some(format!(
-            "the uplink {modem} is a mobile modem, on which this node uses up to 1 GB a month when idle; run: sampan install --link=metered (or --link=wan for a flat rate)"
+            "the uplink {modem} is a mobile modem, on which this node uses up to 1 GB a month when idle; run: sudo sampan install --link=metered (or --link=wan for a flat rate)"
         )),
         (NodeLink::Lan, None) if round_trip? > MAX_LAN_ROUND_TRIP => Some(
-            "the server is further away than a LAN, and even a short outage of the link moves this node's Pods; run: sampan install --link=wan (or --link=metered if you pay by the byte)"
+            "the server is further away than a LAN, and even a short outage of the link moves this node's Pods; run: sudo sampan install --link=wan (or --link=metered if you pay by the byte)"
                 .to_owned(),
         ),
         (NodeLink::Lan | NodeLink::Wan | NodeLink::Metered, _) => None,

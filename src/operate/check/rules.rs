@@ -172,7 +172,7 @@ fn server(facts: &Facts) -> Outcome {
                  If the server has a new address, {repair}"
                 ),
                 false => format!(
-                    "{text}; check that the server is running, and run `sampan check` there. If it has a new address, {repair}"
+                    "{text}; check that the server is running, and run `sudo sampan check` there. If it has a new address, {repair}"
                 ),
             },
         )
@@ -404,7 +404,7 @@ fn path_fault(probe: &PathProbe, uplink: Option<&(String, u32)>) -> Option<Strin
     Some(match probe.fault.as_ref()? {
         Err(error) => format!("cannot probe {pods}: {error}"),
         Ok(PathFault::NoAnswer { port: None }) => {
-            let advice = "check that the node is running, and run `sampan check` there";
+            let advice = "check that the node is running, and run `sudo sampan check` there";
             checks::UNREACHABLE.format([&pods, &advice])
         }
         Ok(PathFault::NoAnswer { port: Some(port) }) => {

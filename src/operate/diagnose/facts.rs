@@ -267,7 +267,7 @@ pub enum Failure {
 impl Failure {
     /// For what a component inside the server leaves out. The rules treat it like a missing permission.
     pub(crate) fn not_requested() -> Self {
-        Self::Status(403, "only `sampan why` requests it".to_owned())
+        Self::Status(403, "only `sudo sampan why` requests it".to_owned())
     }
 
     pub fn code(&self) -> Option<u16> {

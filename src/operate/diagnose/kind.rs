@@ -3,6 +3,7 @@
 use std::fmt;
 
 use sampan_api::registry::{GATEWAY_GROUP, KindLocation};
+use sampan_message::{Command, command};
 use sampan_util::text::{bounded, shell_word};
 use serde::Serialize;
 use serde_json::Value;
@@ -241,7 +242,7 @@ impl Subject {
         Self::named(kind, object.namespace(), object.name())
     }
 
-    /// `pod/web -n default`, for commands.
+    /// `pod/web -n default`, as a title that can be pasted.
     pub fn arguments(&self) -> String {
         // References, such as a Pod's `claimName` or an owner's name, are not validated.
         let word = |text: &str| shell_word(&bounded(text, MAX_ARGUMENT_BYTES));
@@ -249,6 +250,15 @@ impl Subject {
         match self.namespace.as_str() {
             "" => object,
             namespace => format!("{object} -n {}", word(namespace)),
+        }
+    }
+
+    /// The command, with `pod/web -n default` as its next arguments.
+    pub fn named_in(&self, start: impl Into<Command>) -> Command {
+        let named = command!(start.into(); "{}", bounded(&self.to_string(), MAX_ARGUMENT_BYTES));
+        match self.namespace.as_str() {
+            "" => named,
+            namespace => command!(named; "-n {}", bounded(namespace, MAX_ARGUMENT_BYTES)),
         }
     }
 }

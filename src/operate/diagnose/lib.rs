@@ -15,7 +15,6 @@ mod in_process;
 mod index;
 mod json;
 pub mod kind;
-pub mod next_step;
 mod probe;
 pub mod problems;
 mod reader;

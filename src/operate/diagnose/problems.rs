@@ -3,6 +3,7 @@
 use std::fmt;
 
 use jiff::Timestamp;
+use sampan_message::Command;
 use serde::{Serialize, Serializer};
 
 use crate::apps::{App, AppState, Recovery};
@@ -85,8 +86,9 @@ pub struct Problem {
     pub apps: Vec<String>,
     #[serde(serialize_with = "rfc3339")]
     pub since: Option<Timestamp>,
-    /// The command to run next.
-    pub next: String,
+    /// The command to run next, as its reader types it.
+    #[serde(serialize_with = "crate::report::as_line")]
+    pub next: Command,
     /// All that it affects has [`keys::SILENCE`]: it is listed, but no message is sent.
     pub silenced: bool,
     /// The cause says what fails, but not why. A later list may know more.
@@ -119,7 +121,7 @@ impl Problem {
         severity: Severity,
         layer: Layer,
         cause: impl Into<String>,
-        next: impl Into<String>,
+        next: impl Into<Command>,
     ) -> Self {
         let cause: String = cause.into();
         Self {

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
+use sampan_message::{Command, Style, command};
 use serde_json::Value;
 
 use crate::facts::{EventField, Fact, Facts, Failure, Query};
@@ -424,8 +425,8 @@ impl<'a> Reader<'a> {
                 ),
             };
             let next = subject.as_ref().map_or_else(
-                || "kubectl get events -A".to_owned(),
-                |subject| format!("kubectl describe {}", subject.arguments()),
+                || command!("kubectl get events -A"),
+                |subject| subject.named_in("kubectl describe"),
             );
             let unchecked = unchecked.iter().map(|what| format!("not checked: {what}"));
             Finding::new(Layer::None, cause, next)
@@ -443,13 +444,27 @@ impl<'a> Reader<'a> {
         for step in chain.iter_mut().filter(|step| step.layer > finding.layer) {
             step.state = State::Skipped;
         }
-        let mut diagnosis = Diagnosis {
+        finding.next = self.typed(finding.next);
+        Diagnosis {
             is_partial,
             url: self.url.cloned(),
             ..Diagnosis::new(subject, finding, chain)
-        };
-        crate::next_step::adapt_diagnosis(self.facts, &mut diagnosis);
-        diagnosis
+        }
+    }
+
+    /// The command as the reader of the diagnosis types it. Messages and the published dashboard assume a server.
+    pub(crate) fn typed(&self, command: impl Into<Command>) -> Command {
+        let is_on_server = self.facts.is_passive
+            || self
+                .facts
+                .local
+                .as_ref()
+                .is_some_and(|local| local.is_server);
+        command.into().in_style(if is_on_server {
+            Style::SERVER
+        } else {
+            Style::PLAIN
+        })
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::fmt::{self, Write as _};
 
+use sampan_message::Command;
 use sampan_util::text::is_unprintable;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::json::Json;
@@ -70,7 +71,8 @@ pub struct Finding {
     pub layer: Layer,
     pub cause: String,
     pub evidence: Vec<String>,
-    pub next: String,
+    #[serde(serialize_with = "as_line")]
+    pub next: Command,
     /// It harms nothing: it is shown for its object, but is no problem and fails no exit code.
     #[serde(rename = "remark", skip_serializing_if = "std::ops::Not::not")]
     pub is_remark: bool,
@@ -79,6 +81,10 @@ pub struct Finding {
     pub path: Vec<Subject>,
     #[serde(skip)]
     pub(crate) listing: Listing,
+}
+
+pub(crate) fn as_line<S: Serializer>(command: &Command, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&one_line(&command.to_string()))
 }
 
 /// How a finding enters the list of problems.
@@ -98,7 +104,7 @@ pub(crate) struct Listing {
 }
 
 impl Finding {
-    pub fn new(layer: Layer, cause: impl Into<String>, next: impl Into<String>) -> Self {
+    pub fn new(layer: Layer, cause: impl Into<String>, next: impl Into<Command>) -> Self {
         Self {
             layer,
             cause: cause.into(),
@@ -224,7 +230,7 @@ impl Diagnosis {
     pub fn new(subject: Option<Subject>, mut finding: Finding, chain: Vec<Step>) -> Self {
         let public_cause = sentence(&redacted(&finding.cause));
         finding.cause = sentence(&finding.cause.replace(PRIVATE, ""));
-        finding.next = one_line(&finding.next);
+
         for line in &mut finding.evidence {
             *line = one_line(line);
         }
@@ -342,7 +348,7 @@ impl fmt::Display for Diagnosis {
                 "  severity: only a remark, as this is intended or nothing uses it"
             )?;
         }
-        write!(out, "  next:     {}", finding.next)
+        write!(out, "  next:     {}", one_line(&finding.next.to_string()))
     }
 }
 

@@ -53,6 +53,7 @@ mod volume;
 pub(crate) mod web_ports;
 mod workload;
 
+use sampan_message::{Command, command};
 use sampan_types::keys;
 use serde_json::Value;
 
@@ -191,7 +192,7 @@ fn absent(reader: &Reader<'_>, subject: &Subject) -> Finding {
         subject.name,
         hint.unwrap_or_default()
     );
-    let next = format!("kubectl get {} -A", subject.kind.resource().plural);
+    let next = command!("kubectl get {} -A", subject.kind.resource().plural);
     Finding::new(Layer::Api, cause, next).with("the API server responded with 404 Not Found")
 }
 
@@ -205,7 +206,7 @@ fn absent_namespace(reader: &Reader<'_>, namespace: &str) -> Option<Finding> {
     match failure.code() {
         Some(404) => {
             let mut finding = absent(reader, &Subject::named(Kind::Namespace, "", namespace));
-            finding.next = "kubectl get namespaces".to_owned();
+            finding.next = command!("kubectl get namespaces");
             return Some(finding);
         }
         Some(403) => {}
@@ -391,8 +392,8 @@ fn is_superseded(reader: &Reader<'_>, job: &Value) -> bool {
 }
 
 /// `kubectl VERB KIND/NAME -n NAMESPACE`.
-fn kubectl(verb: &str, kind: Kind, object: &Value) -> String {
-    format!("kubectl {verb} {}", Subject::of(kind, object).arguments())
+fn kubectl(verb: &'static str, kind: Kind, object: &Value) -> Command {
+    Subject::of(kind, object).named_in(command!("kubectl").with(verb))
 }
 
 impl Finding {

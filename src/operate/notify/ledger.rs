@@ -161,7 +161,7 @@ impl Summary {
             affects: affects.collect(),
             affects_more: problem.affects.len().saturating_sub(MAX_AFFECTS),
             since: since.min(first_seen),
-            next: bounded(&next_command(problem), MAX_NEXT_BYTES),
+            next: next_command(problem),
             log: Vec::new(),
         }
     }
@@ -230,15 +230,18 @@ fn next_command(problem: &Problem) -> String {
         .affects
         .iter()
         .filter(|subject| OWNERS.contains(&subject.kind));
+    let next = problem.next.to_string();
     let owner = workloads.find(|subject| {
         let prefix = format!("{}-", subject.name);
-        let mut words = problem.next.split([' ', '/']);
+        let mut words = next.split([' ', '/']);
         words.any(|word| word.starts_with(&prefix) && word != subject.namespace)
     });
-    match owner {
-        Some(owner) => format!("sudo sampan why {}", owner.arguments()),
-        None => problem.next.clone(),
+    let next = owner.map_or(next, |owner| owner.named_in("sudo sampan why").to_string());
+    // A command that is cut may mean something else.
+    if next.len() > MAX_NEXT_BYTES {
+        return "sudo sampan why".to_owned();
     }
+    next
 }
 
 impl TrackedProblem {

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Secret;
 use sampan_client::Resource as _;
 use sampan_diagnose::Layer;
 use sampan_diagnose::problems::{Problem, ProblemList, Severity};
+use sampan_message::command;
 use sampan_net::Trust;
 use sampan_util::clock::JumpMeter;
 use sampan_util::task;
@@ -100,7 +101,7 @@ fn problem(server: &str) -> Problem {
         "Server {server} has lost its quorum: a majority of the servers is down or cut off, or its datastore is out. \
          Running Pods go on, but nothing is changed or repaired."
     );
-    let next = format!("sudo sampan member list   # on {server}");
+    let next = command!("sudo sampan member list   # on {}", server);
     Problem::new(KEY, Severity::Critical, Layer::Store, cause, next)
 }
 

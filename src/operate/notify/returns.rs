@@ -7,6 +7,7 @@ use sampan_client::node_trust::{extra, returning_node};
 use sampan_client::{Client, ListParams};
 use sampan_diagnose::Layer;
 use sampan_diagnose::problems::{Problem, Severity};
+use sampan_message::command;
 use tokio::time::timeout;
 
 use crate::POLL;
@@ -38,7 +39,10 @@ fn event(request: &CertificateSigningRequest) -> Option<Problem> {
         Severity::Warning,
         Layer::Node,
         format!("Node {node} is back, and has renewed its expired certificate by its key"),
-        format!("sudo sampan node revoke {node}   # only if that machine is no longer yours"),
+        command!(
+            "sudo sampan node revoke {}   # only if that machine is no longer yours",
+            node
+        ),
     );
     event.since = approval.last_update_time.as_ref().map(|time| time.0);
     Some(event)

@@ -76,7 +76,7 @@ pub(super) fn name_of(kind: Kind, object: &Value) -> String {
     match object.controller() {
         _ if app.kind != AppKind::Workload => crate::report::one_line(&app.name),
         Some(owner) if kind == Kind::Pod && owner["kind"] != "Node" => {
-            owner.text("name").to_owned()
+            crate::report::one_line(owner.text("name"))
         }
         _ => object.name().to_owned(),
     }

@@ -1,5 +1,6 @@
 //! Backups that fail, and volumes that wait for a restore or a move.
 
+use sampan_message::{Command, command};
 use sampan_types::backup::{ClusterJob, Consistency, NAME, NAMESPACE, POLICY, Policy, SET_UP};
 use sampan_types::keys;
 use serde_json::Value;
@@ -28,12 +29,9 @@ pub(super) fn volume_of<'a>(
     }
 }
 
-pub(super) fn command(verb: &str, claim: &Value) -> String {
-    format!(
-        "sampan volume {verb} {} -n {}",
-        claim.name(),
-        claim.namespace()
-    )
+pub(super) fn volume_command(verb: &'static str, claim: &Value) -> Command {
+    let start = command!("sampan volume").with(verb);
+    command!(start; "{} -n {}", claim.name(), claim.namespace())
 }
 
 pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
@@ -58,7 +56,7 @@ pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
     Ok(Some(Finding::new(
         Layer::Storage,
         cause,
-        command("list", claim),
+        volume_command("list", claim),
     )))
 }
 
@@ -85,7 +83,8 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
         ),
         (Some(error), _) => format!("The backup of claim {} fails: {error}", claim.name()),
     };
-    let mut finding = Finding::new(Layer::Storage, cause, command("backup", claim)).warning();
+    let mut finding =
+        Finding::new(Layer::Storage, cause, volume_command("backup", claim)).warning();
     if let Some(error) = &status.error {
         let own = format!("claim/{}/{}", claim.namespace(), claim.name());
         finding = finding.keyed(key(error, &own));
@@ -154,7 +153,7 @@ pub(super) fn failed_jobs(config: &Value) -> Vec<Finding> {
             "sampan backup offsite --check",
         ),
     ];
-    let failure = |(job, what, next): (ClusterJob, &str, &str)| {
+    let failure = |(job, what, next): (ClusterJob, &str, &'static str)| {
         let status = job_status(config, job);
         let error = status.error.as_ref()?;
         let key = if status.error == job_status(config, ClusterJob::Backup).error {

@@ -1,8 +1,9 @@
 //! A volume that is behind its own backups, as after its disk was put back from an image.
 
+use sampan_message::command;
 use serde_json::Value;
 
-use super::backup::{command, volume_of};
+use super::backup::{volume_command, volume_of};
 use crate::backup::status_of;
 use crate::json::Json;
 use crate::kind::check_name;
@@ -18,14 +19,14 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
     };
 
     let name = claim.name();
-    let keep = format!("{} --as-newest", command("backup", claim));
+    let keep = reader.typed(volume_command("backup", claim).with("--as-newest"));
     let finding = match check_name(&newer.id) {
         Ok(id) => {
             let cause = format!(
                 "The volume of claim {name} may be older than its snapshot {id} of {:.0}, as after its disk was put back from an image. To keep the present data, run `{keep}`; or return to the snapshot",
                 newer.time
             );
-            let restore = format!("{} --snapshot {id}", command("restore", claim));
+            let restore = command!(volume_command("restore", claim); "--snapshot {}", id);
             Finding::new(Layer::Storage, cause, restore)
         }
         Err(_) => {

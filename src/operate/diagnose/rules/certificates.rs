@@ -6,7 +6,7 @@ use rustls::pki_types::pem::PemObject as _;
 use sampan_ingress::issuing::{
     CHECK_COMMAND, HOME_CA_NAME, HostStatus, NAME, NAMESPACE, STATUS, State,
 };
-use sampan_util::text::shell_word;
+use sampan_message::{Command, command};
 use serde_json::Value;
 
 use crate::facts::Query;
@@ -69,9 +69,11 @@ fn substitute(reader: &Reader<'_>, status: &HostStatus) -> Option<Finding> {
     let cause = format!(
         "Your TLS Secret {name} for {host} is in namespace {other}, but it must be in {namespace}, so a substitute from the {issuer} is served"
     );
-    let next = format!(
-        "kubectl get secret {} -n {other} -o yaml   # and replace the one in {namespace} with it",
-        shell_word(name)
+    let next = command!(
+        "kubectl get secret {} -n {} -o yaml   # and replace the one in {} with it",
+        name,
+        other,
+        namespace
     );
     Some(
         Finding::new(Layer::Config, cause, next)
@@ -123,8 +125,12 @@ pub(super) fn not_issued(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outc
             }
         };
         let retry = date(status.retry_at).map(|time| format!("next attempt at {time}"));
-        let finding =
-            Finding::new(Layer::Config, cause, status.next_command()).keyed(status.problem_key());
+        let finding = Finding::new(
+            Layer::Config,
+            cause,
+            Command::stored(&status.next_command()),
+        )
+        .keyed(status.problem_key());
         let finding = match status.state {
             State::Pending => finding.grace(ROLLOUT_SECONDS),
             State::RenewalFailed if status.not_after > Some(reader.facts.now) => finding.warning(),
@@ -210,7 +216,7 @@ pub(super) fn served(
             reader.mark_unchecked(format!("whether browsers trust the certificate for {host} (this machine does not: its issuer {issuer} is private or self-signed, or the chain is incomplete)"));
         }
         if !is_trusted && issuer.contains(HOME_CA_NAME) && reader.url.is_some() {
-            reader.mark_unchecked(format!("whether your browser trusts the home CA, which has issued the certificate for {host} (this machine does not; see `sampan certificate home-ca`)"));
+            reader.mark_unchecked(format!("whether your browser trusts the home CA, which has issued the certificate for {host} (this machine does not; see `{}`)", reader.typed("sampan certificate home-ca")));
         }
         reader.note(summary);
         return None;

@@ -1,7 +1,7 @@
 //! PersistentVolumeClaims, and the Pods that wait for them.
 
+use sampan_message::command;
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
-use sampan_util::text::shell_word;
 use serde_json::{Value, json};
 
 use super::{cluster, copies, finalizers, node, pod, replication, scheduling, volume};
@@ -151,7 +151,7 @@ fn missing_class(reader: &Reader<'_>, claim: &Value) -> Outcome {
         "StorageClasses: {}",
         join(classes.iter().map(Json::name))
     ));
-    finding.next = "kubectl get storageclasses".to_owned();
+    finding.next = command!("kubectl get storageclasses");
     Ok(Some(
         finding.event(reader.event(claim, &["ProvisioningFailed"])),
     ))
@@ -355,7 +355,7 @@ pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
             let finding = Finding::new(
                 Layer::Storage,
                 cause,
-                format!("kubectl get pvc -n {}", pod.namespace()),
+                command!("kubectl get pvc -n {}", pod.namespace()),
             );
             let finding = copies::for_missing_claim(reader, pod.namespace(), &name, finding);
             let stopped = is_ephemeral
@@ -427,9 +427,9 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
         );
         let next = match nodes[..] {
             [node] if node.at("spec.unschedulable") == true => {
-                format!("kubectl uncordon {}", node.name())
+                command!("kubectl uncordon {}", node.name())
             }
-            _ => format!("kubectl describe pv {}", shell_word(volume)),
+            _ => command!("kubectl describe pv {}", volume),
         };
         return Ok(Some(
             Finding::new(Layer::Storage, cause, next)

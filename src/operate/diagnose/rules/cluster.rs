@@ -1,9 +1,9 @@
 //! The API server, the store, admission and the components of the control plane.
 
+use sampan_message::{Command, command};
 use sampan_pki::expiry::BEFORE_COMMAND;
 use sampan_reasons::api_server::{CHECK_FAILED, Refusal, StoreFault, health_checks};
 use sampan_reasons::components::CHECK_PREFIX;
-use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use super::node;
@@ -71,29 +71,30 @@ fn api_server(reader: &Reader<'_>, _: &Value) -> Outcome {
 /// Why a query that a verdict depends on has failed.
 pub(crate) fn unreadable(reader: &Reader<'_>, query: &Query, failure: &Failure) -> Finding {
     let server = &reader.facts.server;
-    let api = |cause: String, next: &str| Finding::new(Layer::Api, cause, next);
+    let api = |cause: String, next: &'static str| Finding::new(Layer::Api, cause, next);
     let finding = match failure {
         Failure::Status(_, text) if StoreFault::parse(text) == Some(StoreFault::NoQuorum) => {
             lost_quorum()
         }
         Failure::Status(401, text) if text.contains(BEFORE_COMMAND) => {
             let (cause, next) = text.split_once(BEFORE_COMMAND).unwrap_or_default();
-            api(cause.to_owned(), next)
+            Finding::new(Layer::Api, cause, Command::stored(next))
         }
         Failure::Status(401, _) => api(
             format!("The API server at {server} rejects the credentials of this kubeconfig"),
             "kubectl auth whoami",
         ),
-        Failure::Status(403, _) => api(
+        Failure::Status(403, _) => Finding::new(
+            Layer::Api,
             format!("Cannot tell: this kubeconfig is forbidden to read {query}"),
-            &match query {
+            match query {
                 Query::Get(_, namespace, _) | Query::List(_, namespace)
                     if !namespace.is_empty() =>
                 {
-                    format!("kubectl auth can-i --list -n {namespace}")
+                    command!("kubectl auth can-i --list -n {}", namespace)
                 }
-                Query::List(..) => "sampan why -n NAMESPACE".to_owned(),
-                _ => "kubectl auth can-i --list".to_owned(),
+                Query::List(..) => command!("sampan why -n NAMESPACE"),
+                _ => command!("kubectl auth can-i --list"),
             },
         ),
         Failure::Unreachable(text) if foreign::recognize(Origin::TlsClient, text).is_some() => api(
@@ -199,7 +200,7 @@ fn store_error(reader: &Reader<'_>, message: &str) -> Option<Finding> {
         Some(files) => format!("The disk of the store is full; the largest on it: {files}"),
         None => "The disk of the store is full".to_owned(),
     };
-    let next = format!("{}   # on the server", node::DISK_USAGE);
+    let next = Command::from(node::DISK_USAGE).comment("on the server");
     Some(Finding::new(Layer::Store, cause, next).keyed("store"))
 }
 
@@ -316,7 +317,7 @@ pub(super) fn refusal(reader: &Reader<'_>, owner: &Value, message: &str) -> Opti
     let (refusal, detail) = Refusal::parse(message);
     let (layer, who, list) = describe_refusal(refusal);
     let cause = format!("{who} the Pods of {}: {detail}", owner.name());
-    let next = format!("kubectl get {list} -n {}", owner.namespace());
+    let next = command!(command!("kubectl get").with(list); "-n {}", owner.namespace());
     let finding = Finding::new(layer, cause, next);
     Some(match refusal {
         Refusal::WebhookDown => finding.keyed("webhook"),
@@ -354,11 +355,7 @@ fn dead_webhook(reader: &Reader<'_>, configuration: &Value) -> Outcome {
             "The admission webhook {} is down, so every request that it matches fails: its Service {namespace}/{name} is missing or has no ready Pod",
             webhook.text("name")
         );
-        let next = format!(
-            "sampan why service/{} -n {}",
-            shell_word(name),
-            shell_word(namespace)
-        );
+        let next = command!("sampan why service/{} -n {}", name, namespace);
         let evidence = format!("Service {namespace}/{name} has no ready endpoint");
         let mut finding = Finding::new(Layer::Api, cause, next).keyed("webhook");
         // A chart installs the webhook together with its Service, before the image is pulled.

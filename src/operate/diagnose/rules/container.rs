@@ -1,5 +1,6 @@
 //! The containers of a Pod, init containers first: image, configuration, exits and probes.
 
+use sampan_message::{Command, command};
 use sampan_reasons::kubelet::{
     EXEC_TIMED_OUT, PROBE_STATUS, PULL_FAILED, Probe, USING_CACHED_IMAGE,
 };
@@ -162,10 +163,13 @@ impl<'a> Container<'a> {
         (now - started < probation).then_some(last)
     }
 
-    fn logs_command(&self, previous: bool) -> String {
-        let flag = if previous { " --previous" } else { "" };
-        let logs = kubectl("logs", Kind::Pod, self.pod);
-        format!("{logs} -c {}{flag}", self.spec.text("name"))
+    fn logs_command(&self, previous: bool) -> Command {
+        let logs = command!(kubectl("logs", Kind::Pod, self.pod); "-c {}", self.spec.text("name"));
+        if previous {
+            logs.with("--previous")
+        } else {
+            logs
+        }
     }
 
     fn log<'r>(&self, reader: &Reader<'r>, previous: bool) -> Vec<&'r str> {
@@ -388,7 +392,7 @@ pub(super) fn image(reader: &Reader<'_>, pod: &Value) -> Outcome {
             format!(
                 "The image pull secret {secret} does not exist, and image {image} cannot be pulled: {why}"
             ),
-            format!("kubectl get secrets -n {}", pod.namespace()),
+            command!("kubectl get secrets -n {}", pod.namespace()),
         ),
         None => Finding::new(
             Layer::Image,
@@ -506,7 +510,7 @@ pub(super) fn configuration(reader: &Reader<'_>, pod: &Value) -> Outcome {
         let message = logs::shielded(container.status.text("state.waiting.message"));
         let (next, hint) = match missing_variable(reader, &container) {
             Some((kind, hint)) => (
-                format!(
+                command!(
                     "kubectl describe {} -n {}",
                     kind.resource().plural,
                     pod.namespace()

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use sampan_client::Resource as _;
+use sampan_message::{Command, Style, command};
 use sampan_types::inventory::{Inventory, Reason, UnusedVolume};
 use sampan_types::keys;
 use sampan_types::replicated::{Phase, ReplicatedVolume};
@@ -33,12 +34,13 @@ struct DataCopy {
     time: Option<Timestamp>,
     /// Completes "the data is".
     place: String,
-    command: String,
+    command: Command,
 }
 
 impl DataCopy {
-    fn line(&self, claim: &str) -> String {
-        let Self { place, command, .. } = self;
+    fn line(&self, reader: &Reader<'_>, claim: &str) -> String {
+        let place = &self.place;
+        let command = reader.typed(self.command.clone());
         format!("earlier data of claim {claim} is {place}; `{command}` brings it back")
     }
 }
@@ -50,8 +52,16 @@ fn list<'a>(reader: &Reader<'a>, kind: Kind) -> &'a [Value] {
     list.map_or(&[], |list| list.list("items"))
 }
 
-fn restore_command(namespace: &str, name: &str) -> String {
-    format!("sampan volume restore {name} -n {namespace}")
+fn restore_command(namespace: &str, name: &str) -> Command {
+    command!("sampan volume restore {} -n {}", name, namespace)
+}
+
+fn snapshots_command(reader: &Reader<'_>, namespace: &str, name: &str) -> Command {
+    reader.typed(command!(
+        "sampan volume snapshots {} -n {}",
+        name,
+        namespace
+    ))
 }
 
 /// The best first.
@@ -83,7 +93,7 @@ fn copies(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<DataCopy> {
                 },
                 time: volume.status.trashed_at.as_ref().map(|time| time.0),
                 place: format!("in the trash, as the replicated volume {}", volume.name()),
-                command: format!("{restore} --from-trash {}", volume.name()),
+                command: command!(restore.clone(); "--from-trash {}", volume.name()),
             });
         }
     }
@@ -105,7 +115,7 @@ fn on_node(volume: &UnusedVolume) -> DataCopy {
             volume.node,
             volume.path.display()
         ),
-        command: volume.command(),
+        command: Command::stored(&volume.command()),
     }
 }
 
@@ -126,7 +136,12 @@ fn of_deleted_volume(reader: &Reader<'_>, namespace: &str, name: &str) -> Option
 }
 
 /// Makes the best copy the remedy of a finding about missing data.
-fn advise(mut finding: Finding, name: &str, mut copies: Vec<DataCopy>) -> Finding {
+fn advise(
+    reader: &Reader<'_>,
+    mut finding: Finding,
+    name: &str,
+    mut copies: Vec<DataCopy>,
+) -> Finding {
     copies.sort_by_key(|copy| copy.standing);
     if let Some(best) = copies.first() {
         let cause = finding.cause.trim_end_matches('.');
@@ -134,7 +149,7 @@ fn advise(mut finding: Finding, name: &str, mut copies: Vec<DataCopy>) -> Findin
         finding.next.clone_from(&best.command);
     }
     let others = copies.iter().take(MAX_SHOWN).skip(1);
-    finding.all(others.map(|copy| copy.line(name)))
+    finding.all(others.map(|copy| copy.line(reader, name)))
 }
 
 /// For a finding about a claim that does not exist, or has lost its PersistentVolume.
@@ -148,10 +163,11 @@ pub(super) fn for_missing_claim(
     all.extend(of_deleted_volume(reader, namespace, name));
     if all.is_empty() && backup::config(reader).is_some_and(|config| config.has("data.policy")) {
         return finding.with(format!(
-            "the repository may have its data: `sampan volume snapshots {name} -n {namespace}`"
+            "the repository may have its data: `{}`",
+            snapshots_command(reader, namespace, name)
         ));
     }
-    advise(finding, name, all)
+    advise(reader, finding, name, all)
 }
 
 /// For a finding about a Pod that cannot mount `path`, which does not exist.
@@ -187,8 +203,10 @@ pub(super) fn for_missing_directory(
     if all.is_empty() {
         return finding;
     }
-    let mut finding = advise(finding, claim.name(), all);
-    finding.next += "   # unless the volume's disk is only not mounted";
+    let mut finding = advise(reader, finding, claim.name(), all);
+    finding.next = finding
+        .next
+        .comment("unless the volume's disk is only not mounted");
     finding
 }
 
@@ -202,16 +220,17 @@ fn mention_earlier_data(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec
     let mut lost = Vec::new();
     for copy in all.iter().take(MAX_SHOWN) {
         if copy.standing == Standing::Lost {
-            reader.doubt(copy.line(name));
-            lost.push(copy.line(name));
+            reader.doubt(copy.line(reader, name));
+            lost.push(copy.line(reader, name));
         } else {
-            reader.note(copy.line(name));
+            reader.note(copy.line(reader, name));
         }
     }
     if let Some(copy) = of_deleted_volume(reader, namespace, name) {
         reader.note(format!(
-            "earlier data of claim {name} is {}; see `sampan volume snapshots {name} -n {namespace}`",
-            copy.place
+            "earlier data of claim {name} is {}; see `{}`",
+            copy.place,
+            snapshots_command(reader, namespace, name)
         ));
     }
     lost
@@ -233,6 +252,9 @@ pub(super) fn for_pod(
         kept.flat_map(|(name, _)| mention_earlier_data(reader, pod.namespace(), &name)),
     );
     let finding = finding?;
-    let is_advised = finding.next.starts_with("sampan volume restore");
+    let is_advised = finding
+        .next
+        .render(&Style::PLAIN)
+        .starts_with("sampan volume restore");
     Some(finding.all(lines.into_iter().filter(|_| !is_advised)))
 }

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 use sampan_api::cron::Schedule;
+use sampan_message::command;
 use serde_json::Value;
 
 use super::{cluster, examine, finalizers, generic, kubectl};
@@ -41,7 +42,7 @@ fn finding(cron: &Value, what: &str) -> Finding {
 
 fn suspended(_: &Reader<'_>, cron: &Value) -> Outcome {
     Ok((cron.at("spec.suspend") == true).then(|| Finding {
-        next: kubectl("patch", Kind::CronJob, cron) + r#" -p '{"spec":{"suspend":false}}'"#,
+        next: kubectl("patch", Kind::CronJob, cron).with(r#"-p '{"spec":{"suspend":false}}'"#),
         ..finding(cron, "is suspended, so it starts no Jobs").intended()
     }))
 }
@@ -152,8 +153,11 @@ fn unsuccessful(reader: &Reader<'_>, cron: &Value) -> Outcome {
     );
     let (name, namespace) = (cron.name(), cron.namespace());
     Ok(Some(Finding {
-        next: format!(
-            "kubectl create job {name}-again --from=cronjob/{name} -n {namespace}   # runs it now"
+        next: command!(
+            "kubectl create job {}-again --from=cronjob/{} -n {}   # runs it now",
+            name,
+            name,
+            namespace
         ),
         ..finding(cron, &what).event(event)
     }))

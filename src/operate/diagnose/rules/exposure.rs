@@ -46,8 +46,9 @@ pub(super) fn governing_service(reader: &Reader<'_>, kind: Kind, set: &Value) ->
     let cause = format!(
         "The serviceName {wanted} of StatefulSet {name} {problem}, and its headless Service is {other}, so {name}-0.{other} does not resolve: the two names must be the same"
     );
-    let next = kubectl("get", kind, set)
-        + " -o yaml   # serviceName is immutable: recreate the StatefulSet, or the Service under that name";
+    let next = kubectl("get", kind, set).with("-o yaml").comment(
+        "serviceName is immutable: recreate the StatefulSet, or the Service under that name",
+    );
     Ok(Some(
         Finding::new(Layer::Dns, cause, next).with(format!("spec.serviceName: {wanted}")),
     ))

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use sampan_types::keys;
+use sampan_util::text::bounded;
 use serde_json::Value;
 
 use super::url::ROUTE_KINDS;
 use super::{apps, certificates, host_data, node, pod, routes, scheduling, service};
 use crate::json::{Json, selects};
 use crate::kind::{Kind, Subject, WORKLOADS};
-use crate::next_step;
 use crate::problems::{DISK_CHECK, MOUNTS_CHECK, Problem, ProblemList, Severity, check_key};
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Layer, ROLLOUT_SECONDS};
@@ -24,6 +24,8 @@ const HANGS: &str = " does not respond";
 const FAILOVER_SECONDS: i64 = 60;
 /// A node behind a `wan` or `metered` link may be cut off for this long before that is a problem.
 const REMOTE_OUTAGE_SECONDS: i64 = 3600;
+/// A key may hold an unvalidated field, and the keys of all apps are stored in one object.
+const MAX_KEY_BYTES: usize = 1024;
 
 pub(super) struct Grouping<'r, 'a> {
     pub(super) reader: &'r Reader<'a>,
@@ -41,8 +43,8 @@ pub(super) fn list<'d>(
     let mut groups: Vec<(String, Vec<&Diagnosis>)> = Vec::new();
     let mut indexes = BTreeMap::new();
     for diagnosis in all {
-        next_step::adapt_diagnosis(reader.facts, diagnosis);
-        let key = grouping.key(diagnosis);
+        diagnosis.finding.next = reader.typed(diagnosis.finding.next.clone());
+        let key = bounded(&grouping.key(diagnosis), MAX_KEY_BYTES);
         let index = *indexes.entry(key.clone()).or_insert_with(|| {
             let same = groups
                 .iter()
@@ -76,7 +78,7 @@ pub(super) fn list<'d>(
             .any(|work| work.explain(&grouping, &mut problem))
             || grouping.is_settling(members[0])
             || grouping.is_passing_outage(&problem);
-        next_step::adapt_problem(reader.facts, &mut problem);
+        problem.next = reader.typed(problem.next);
         problem.report = report(&problem, &members, is_in_progress);
         match is_in_progress {
             true => list.in_progress.push(problem),
@@ -381,7 +383,7 @@ impl<'a> Grouping<'_, 'a> {
             severity,
             finding.layer,
             self.name_apps(lead),
-            &finding.next,
+            finding.next.clone(),
         );
         problem.is_symptom = finding.listing.is_symptom;
         problem.detail.clone_from(&finding.cause);

@@ -101,7 +101,7 @@ pub(super) fn unpinned(reader: &Reader<'_>, kind: Kind, workload: &Value) -> Opt
         ),
     };
     let next = kubectl("edit", kind, workload)
-        + "   # add a nodeSelector for the node that has the data, or use a local-path claim";
+        .comment("add a nodeSelector for the node that has the data, or use a local-path claim");
     Some(Finding::new(Layer::Storage, cause, next).warning())
 }
 

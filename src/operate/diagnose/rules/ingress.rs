@@ -3,6 +3,7 @@
 pub(super) mod compiled;
 
 use sampan_ingress::Problem;
+use sampan_message::command;
 use serde_json::Value;
 
 use super::{certificates, finalizers, kubectl, node, requests, routes, traffic};
@@ -132,7 +133,7 @@ fn is_built_in(reader: &Reader<'_>, ingress: &Value) -> Result<bool, MissingFact
 fn rejected(reader: &Reader<'_>, kind: Kind, ingress: &Value, layer: Layer) -> Outcome {
     let (name, namespace) = (ingress.name(), ingress.namespace());
     for found in compiled::check(reader, kind, ingress)?.findings {
-        let list = |what: &str| format!("kubectl get {what} -n {namespace}");
+        let list = |what: &str| command!("kubectl get {} -n {}", what, namespace);
         let (own_layer, next) = match found.problem.cause() {
             Problem::Ignored(_) => {
                 reader.note(found.to_string());
@@ -143,7 +144,7 @@ fn rejected(reader: &Reader<'_>, kind: Kind, ingress: &Value, layer: Layer) -> O
             Problem::NoService(_) | Problem::NoPort(..) => (Layer::Ingress, list("services")),
             Problem::Missing(kind, ..) => (
                 Layer::Ingress,
-                format!("kubectl get {} -A", kind.to_lowercase()),
+                command!("kubectl get {} -A", kind.to_lowercase()),
             ),
             _ => (Layer::Ingress, kubectl("describe", kind, ingress)),
         };
@@ -231,7 +232,7 @@ fn missing_secret(reader: &Reader<'_>, ingress: &Value) -> Outcome {
                 "The TLS Secret {secret} of Ingress {name} does not exist{}",
                 reader.elsewhere(Kind::Secret, namespace, secret)
             );
-            let next = format!("kubectl get secrets -n {namespace}");
+            let next = command!("kubectl get secrets -n {}", namespace);
             let finding = Finding::new(Layer::Config, cause, next);
             return Ok(Some(finding.with(format!("spec.tls.secretName: {secret}"))));
         }

@@ -1,8 +1,8 @@
 //! What a container's log says about its trouble, checked against the cluster's objects.
 
+use sampan_message::command;
 use sampan_reasons::checks::UPSTREAM_DNS;
 use sampan_types::keys;
-use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use super::{crun, dns, mounts, node, policy, rbac, service, suspects};
@@ -94,8 +94,11 @@ pub(super) fn explain(
                 .unwrap_or("default");
             let namespace = pod.namespace();
             finding.layer = Layer::Config;
-            finding.next = format!(
-                "kubectl auth can-i --list --as=system:serviceaccount:{namespace}:{account} -n {namespace}"
+            finding.next = command!(
+                "kubectl auth can-i --list --as=system:serviceaccount:{}:{} -n {}",
+                namespace,
+                account,
+                namespace
             );
             rbac::near_miss(reader, (namespace, account), line).or_else(|| {
                 Some(format!(
@@ -357,11 +360,6 @@ impl<'r, 'a> LogLine<'r, 'a> {
         let mut statuses = self.pod.list("status.containerStatuses").iter();
         let status = statuses.find(|status| status["name"] == self.container["name"]);
         let id = id.or_else(|| status?.at("user.linux.uid").as_i64());
-        // Older runtimes do not report the image's user, but a container of the service can.
-        let owner = id.map_or_else(
-            || format!("$(sudo sampan compose run -T --no-deps --entrypoint id {service} -u)"),
-            |id| id.to_string(),
-        );
         let path = mount.text("mountPath");
         // A read-only mount or one of the system, such as /etc, is not the app's to own. Without capabilities, chown fails.
         if volume.has("hostPath")
@@ -373,12 +371,19 @@ impl<'r, 'a> LogLine<'r, 'a> {
             ));
         }
         // Through the service, this reaches the right files also in a volume that is replicated.
-        let command = format!(
-            "sampan compose run --no-deps -u 0 --entrypoint chown {service} -R {owner} {}",
-            shell_word(path)
+        let chown = command!(
+            "sudo sampan compose run --no-deps -u 0 --entrypoint chown {} -R",
+            service
         );
+        let command = match id {
+            Some(id) => command!(chown; "{} {}", id, path),
+            // Older runtimes do not report the image's user, but a container of the service can.
+            None => {
+                command!(chown; "$(sudo sampan compose run -T --no-deps --entrypoint id {} -u) {}", service, path)
+            }
+        };
         Some(format!(
-            "{user} cannot write to {source}. In the project's directory, run `sudo {command}`"
+            "{user} cannot write to {source}. In the project's directory, run `{command}`"
         ))
     }
 

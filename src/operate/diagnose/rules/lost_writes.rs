@@ -1,5 +1,7 @@
 //! Acknowledged writes that the store has lost, until the owner dismisses them.
 
+use sampan_message::command;
+
 use crate::Query;
 use crate::json::plain;
 use crate::kind::Kind;
@@ -17,12 +19,13 @@ pub(super) fn findings(reader: &Reader<'_>) -> Vec<Finding> {
     let Ok(Ok(map)) = reader.fact(&query, Need::Detail) else {
         return Vec::new();
     };
-    let next = format!(
-        "kubectl -n kube-system delete configmap {LOST_WRITES}   # once you have checked your recent changes and the disk"
+    let next = command!(
+        "kubectl -n kube-system delete configmap {}   # once you have checked your recent changes and the disk",
+        LOST_WRITES
     );
     let incidents = map["data"].as_object().into_iter().flatten();
     let finding = |(id, text)| {
-        let finding = Finding::new(Layer::Store, plain(text), &next);
+        let finding = Finding::new(Layer::Store, plain(text), next.clone());
         finding.keyed(format!("lost-writes/{id}")).warning()
     };
     incidents.map(finding).collect()

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use sampan_message::command;
 use sampan_types::app::App;
 use sampan_types::backup::is_hold_renewed;
 use sampan_types::keys;
@@ -70,7 +71,7 @@ impl Maintenance<'_> {
         }
         problem.cause = one_line(&format!("Maintenance: {}.", self.reason));
         problem.detail.clone_from(&problem.cause);
-        "sampan status".clone_into(&mut problem.next);
+        problem.next = command!("sampan status");
         true
     }
 }

@@ -1,5 +1,6 @@
 //! A Namespace, and the APIServices without which none can be deleted.
 
+use sampan_message::command;
 use serde_json::Value;
 
 use super::{cluster, examine, finalizers, harm, kubectl, objects_in, service};
@@ -55,9 +56,8 @@ fn terminating(reader: &Reader<'_>, namespace: &Value) -> Outcome {
         return Ok(Some(known.unwrap_or_else(own)));
     }
     let messages: Vec<&str> = conditions.iter().map(|one| one.text("message")).collect();
-    let next = format!(
-        "kubectl api-resources --verbs=list --namespaced -o name | xargs -n1 kubectl get -o name -n {name}"
-    );
+    let next = command!("kubectl api-resources --verbs=list --namespaced -o name")
+        .then(" | xargs -n1 ", command!("kubectl get -o name -n {}", name));
     let mut finding = Finding::new(
         Layer::Controller,
         format!("{stuck}: {}", messages.join("; ")),
@@ -114,7 +114,7 @@ fn unavailable(reader: &Reader<'_>, api: &Value) -> Outcome {
             None => {
                 why = format!("its Service {namespace}/{name} does not exist");
                 next = kubectl("delete", Kind::APIService, api)
-                    + "   # if its application was uninstalled";
+                    .comment("if its application was uninstalled");
             }
             Some(backend) => {
                 let broken = reader.follow(Kind::Service, service::BACKENDS, backend);

@@ -3,6 +3,7 @@
 use sampan_api::Quantity;
 use sampan_api::link::{self, Link};
 use sampan_api::site::{self, Location, Relation};
+use sampan_message::{Command, command};
 use sampan_reasons::checks::{self, CheckResult, Severity};
 use sampan_reasons::components;
 use sampan_reasons::kubelet::{LARGEST_CONSUMERS, NETWORK_NOT_READY, RUNTIME_DOWN};
@@ -66,8 +67,8 @@ pub(super) fn layer_of(component: &str) -> Layer {
     }
 }
 
-pub(super) fn check_there(node: &str) -> String {
-    format!("sudo sampan check   # on node {node}")
+pub(super) fn check_there(node: &str) -> Command {
+    command!("sudo sampan check   # on node {}", node)
 }
 
 fn finding(node: &Value, cause: String) -> Finding {
@@ -160,7 +161,8 @@ fn renamed(reader: &Reader<'_>, node: &Value) -> Outcome {
     Ok(others.find(|other| other.is_ready() && is_same(other)).map(|other| {
         let (old, new) = (node.name(), other.name());
         let cause = format!("The machine of node {old} now runs as node {new}, with the same address and machine ID. Its local volumes are tied to the old name");
-        let next = format!("sudo sampan install --node-name={old}   # on node {new}; or, if it had no volumes: kubectl delete node {old}");
+        let next = command!("sudo sampan install --node-name={}   # on node {}", old, new)
+            .then("; or, if it had no volumes: ", command!("kubectl delete node {}", old));
         Finding::new(Layer::Node, cause, next).keyed(down_key(old)).condition(node.condition("Ready"))
     }))
 }
@@ -181,7 +183,8 @@ fn no_pod_range(reader: &Reader<'_>, node: &Value) -> Outcome {
     Ok((event.is_some() || is_left_out).then(|| {
         let name = node.name();
         let cause = format!(
-            "Node {name} has no Pod range, as the cluster's range is used up: free one with `kubectl delete node NAME` for a node that is gone; more nodes need a cluster with a wider --cluster-cidr"
+            "Node {name} has no Pod range, as the cluster's range is used up: free one with `{}` for a node that is gone; more nodes need a cluster with a wider --cluster-cidr",
+            reader.typed("kubectl delete node NAME")
         );
         Finding::new(Layer::Node, cause, "kubectl get nodes -o custom-columns=NAME:.metadata.name,RANGE:.spec.podCIDR")
             .keyed(down_key(name))
@@ -396,7 +399,7 @@ pub(super) fn disk_full(reader: &Reader<'_>, node: &Value) -> Outcome {
         cause += &format!("; the largest paths: {files}");
     }
     let space = (capacity > 0).then(|| format!("{} of {} are free", size(free), size(capacity)));
-    let next = format!("{DISK_USAGE}   # on node {name}");
+    let next = command!(Command::from(DISK_USAGE); "  # on node {}", name);
     let finding = Finding::new(Layer::Node, cause, next).keyed(check_key(name, DISK_CHECK));
     Ok(Some(
         finding.condition(condition).all(space).event(eviction),

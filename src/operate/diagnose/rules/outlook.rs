@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use sampan_api::cron::Schedule;
 use sampan_ingress::issuing::{HostStatus, STATUS};
+use sampan_message::Command;
 use sampan_reasons::checks::{OTHER_NODES, Severity};
 use sampan_types::backup::{ClusterJob, Status};
 use sampan_types::certificate::Notice;
@@ -159,7 +160,7 @@ impl<'a> Outlook<'_, 'a> {
         let created = config.time("metadata.creationTimestamp");
         let enabled = config.time("data.set-up").or(created);
         let overdue =
-            |what: String, next: String, status: &Status, start: Option<i64>, interval| {
+            |what: String, next: Command, status: &Status, start: Option<i64>, interval| {
                 let last = status.last_success.map(Timestamp::as_second);
                 let due = last.or(start)?.saturating_add(interval);
                 let late = due.saturating_add(MIN_BACKUP_DELAY.max(interval / 2));
@@ -204,7 +205,7 @@ impl<'a> Outlook<'_, 'a> {
             let what = format!("The backup of claim {}", claim.name());
             let start = volume.time("metadata.creationTimestamp").max(enabled);
             let interval = own_interval(claim).unwrap_or(scheduled);
-            let next = backup::command("backup", claim);
+            let next = backup::volume_command("backup", claim);
             if let Some(finding) = overdue(what, next, &status.unwrap_or_default(), start, interval)
             {
                 self.add(Some(subject), finding);
@@ -215,7 +216,8 @@ impl<'a> Outlook<'_, 'a> {
     fn expiry_notices(&mut self) {
         for notice in self.objects(Kind::ExpiringCertificate) {
             let spec = Notice::deserialize(&notice["spec"]).unwrap_or_default();
-            let mut finding = Finding::new(Layer::Config, spec.message, spec.command);
+            let mut finding =
+                Finding::new(Layer::Config, spec.message, Command::stored(&spec.command));
             if !spec.expired {
                 finding = finding.warning();
             }
@@ -233,9 +235,13 @@ impl<'a> Outlook<'_, 'a> {
             let Some(cause) = since.and(status.describe_end(now)) else {
                 continue;
             };
-            let mut finding = Finding::new(Layer::Config, cause, status.next_command())
-                .keyed(status.problem_key())
-                .since(since);
+            let mut finding = Finding::new(
+                Layer::Config,
+                cause,
+                Command::stored(&status.next_command()),
+            )
+            .keyed(status.problem_key())
+            .since(since);
             if status.not_after >= Some(now) {
                 finding = finding.warning();
             }

@@ -1,10 +1,10 @@
 //! A Pod, from its claims to its containers.
 
+use sampan_message::{Command, command};
 use sampan_reasons::kubelet::{
     CERTIFICATE_PENDING, Eviction, HOST_PATH_TYPE, KEY_MISSING, MOUNT_FAILED, OBJECT_MISSING,
     PATH_MISSING, Probe, RUNTIME_LACKS, TOKEN_FAILED, TRUST_BUNDLE_MISSING,
 };
-use sampan_util::text::shell_word;
 use serde_json::Value;
 
 use super::{
@@ -105,7 +105,7 @@ pub(super) fn is_pending(pod: &Value) -> bool {
     pod.text("status.phase") == "Pending" && !pod.is_deleting()
 }
 
-fn describe(pod: &Value) -> String {
+fn describe(pod: &Value) -> Command {
     kubectl("describe", Kind::Pod, pod)
 }
 
@@ -290,7 +290,7 @@ fn missing_volume_source(reader: &Reader<'_>, pod: &Value) -> Outcome {
             }
         };
         let cause = format!("{kind} {name}, which Pod {} mounts, {problem}", pod.name());
-        let next = format!(
+        let next = command!(
             "kubectl get {} -n {}",
             kind.resource().plural,
             pod.namespace()
@@ -371,7 +371,7 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
     }
     if TRUST_BUNDLE_MISSING.is_in(error) {
         let cause = format!("Pod {} waits for a trust bundle: {error}", pod.name());
-        let next = "kubectl get clustertrustbundles --show-labels".to_owned();
+        let next = "kubectl get clustertrustbundles --show-labels";
         return Finding::new(Layer::Config, cause, next).event(Some(event));
     }
 
@@ -391,17 +391,17 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
         return Finding::new(layer, cause, describe(pod)).event(Some(event));
     };
     // The command only lists it: an empty directory would hide a disk that is merely not mounted.
-    let next = format!(
+    let next = command!(
         "sudo ls -ld {}   # on node {}: restore this directory, or mount its disk",
-        shell_word(path),
+        path,
         pod.text("spec.nodeName")
     );
     let finding = Finding::new(layer, cause, next).event(Some(event));
     copies::for_missing_directory(reader, pod, path, finding)
 }
 
-fn certificate_requests(pod: &Value) -> String {
-    format!(
+fn certificate_requests(pod: &Value) -> Command {
+    command!(
         "kubectl get podcertificaterequests -n {}   # the signer's controller must run, and issue them",
         pod.text("metadata.namespace")
     )
@@ -417,7 +417,7 @@ fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(messages.find_map(|message| RUNTIME_LACKS.find(message)).map(|[runtime, feature, needed]| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
         let cause = format!("Pod {name} requests {feature}, which needs at least {needed}; node {node} has {runtime}");
-        let next = format!("sudo sampan upgrade --runtime RELEASE   # on node {node}, with a release that carries containerd");
+        let next = command!("sudo sampan upgrade --runtime RELEASE   # on node {}, with a release that carries containerd", node);
         Finding::new(Layer::Node, cause, next)
     }))
 }

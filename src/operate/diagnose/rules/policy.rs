@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use sampan_message::command;
 use sampan_network::policy::{DROPS_METRIC, Destination, Direction, Isolation, LabelMap, Party};
 use sampan_reasons::components;
 use serde::Deserialize as _;
@@ -158,7 +159,7 @@ fn denied(
     let (name, namespace) = (pod.name(), pod.namespace());
     let metrics = node::metrics(reader, pod.text("spec.nodeName")).unwrap_or_default();
     let drops = drop_counters(metrics, pod);
-    let next = format!("kubectl describe networkpolicies -n {namespace}");
+    let next = command!("kubectl describe networkpolicies -n {}", namespace);
     let (direction, names) = (direction.as_str(), join(isolation.names()));
     let finding = Finding::new(Layer::Policy, cause, next)
         .with(format!("Pod {name} is isolated for {direction} by {names}"));
@@ -328,7 +329,7 @@ fn any_port_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
                     "NetworkPolicy {names} decides which clients may connect"
                 ));
                 if !isolation.allows_all(port) {
-                    reader.mark_unchecked(format!("whether NetworkPolicy {names} admits your client (it admits only some; try `sampan why` on the client's Pod)"));
+                    reader.mark_unchecked(format!("whether NetworkPolicy {names} admits your client (it admits only some; try `{}` on the client's Pod)", reader.typed("sampan why")));
                 }
                 continue;
             };

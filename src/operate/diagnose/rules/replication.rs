@@ -1,6 +1,7 @@
 //! Replicated volumes that cannot be used, or have only one current copy.
 
 use sampan_client::Resource as _;
+use sampan_message::{Command, command};
 use sampan_types::keys;
 use sampan_types::replicated::{Health, ReplicatedVolume};
 use serde_json::Value;
@@ -45,7 +46,7 @@ fn with_health(reader: &Reader<'_>, claim: &Value, health: Health, adjective: &s
         .status
         .remedy
         .as_deref()
-        .unwrap_or("kubectl get replicatedvolumes");
+        .map_or(command!("kubectl get replicatedvolumes"), Command::stored);
     let [primary, standby] = volume
         .state()
         .map(|state| state.assignment.nodes())

@@ -84,7 +84,7 @@ fn recreate(deployment: &Value, what: &str, mut finding: Finding) -> Finding {
         finding.cause
     );
     finding.next = kubectl("patch", Kind::Deployment, deployment)
-        + r#" -p '{"spec":{"strategy":{"type":"Recreate","rollingUpdate":null}}}'"#;
+        .with(r#"-p '{"spec":{"strategy":{"type":"Recreate","rollingUpdate":null}}}'"#);
     finding
 }
 

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use sampan_message::command;
 use sampan_types::keys;
 use serde_json::{Value, json};
 
@@ -513,7 +514,7 @@ pub(super) fn missing_service(
     let hint = reader.elsewhere(Kind::Service, namespace, name);
     let route = route.name();
     let cause = format!("{kind} {route} routes to Service {name}, which does not exist{hint}");
-    let next = format!("kubectl get services -n {namespace}");
+    let next = command!("kubectl get services -n {}", namespace);
     let others = reader.list_detail(Kind::Service, namespace).iter();
     let evidence = format!("Services in {namespace}: {}", join(others.map(Json::name)));
     Some(Finding::new(Layer::Ingress, cause, next).with(evidence))

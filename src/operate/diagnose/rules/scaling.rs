@@ -1,6 +1,7 @@
 //! What limits the number of Pods: HorizontalPodAutoscalers, PodDisruptionBudgets and ResourceQuotas.
 
 use sampan_api::Quantity;
+use sampan_message::command;
 use serde_json::Value;
 
 use super::{cluster, examine, kubectl, pod};
@@ -70,7 +71,7 @@ fn missing_requests(reader: &Reader<'_>, autoscaler: &Value) -> Outcome {
         let mut containers = pods.clone().filter(|pod| lacks(&pod["spec"])).flat_map(|pod| pod.list("spec.containers"));
         let container = containers.find(|one| lacks(one))?.text("name");
         let cause = format!("{HPA} {name} cannot compute a utilization: container {container} of {kind} {target_name} has no {resource} request");
-        let next = kubectl("set resources", kind, workload) + &format!(" --requests={resource}=AMOUNT");
+        let next = command!(kubectl("set resources", kind, workload); "--requests={}=AMOUNT", resource);
         Some(Finding::new(Layer::Config, cause, next).warning().with(format!("resources.requests.{resource} is not set")).condition(autoscaler.condition("ScalingActive")))
     }))
 }

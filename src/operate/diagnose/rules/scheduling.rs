@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 use sampan_api::Quantity;
 use sampan_api::node_features::NodeFeatures;
+use sampan_message::{Command, command};
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use sampan_scheduler::{home::MISPLACED_CONDITION, plugins::tolerates};
 use serde::Deserialize as _;
@@ -86,13 +87,15 @@ pub(super) fn unschedulable(reader: &Reader<'_>, pod: &Value) -> Outcome {
             cause += &format!("; {obstacle}");
         }
     }
-    let next = explained.first().map_or(describe, |one| one.1.to_owned());
+    let next = explained
+        .first()
+        .map_or(describe, |(_, next)| Command::from(*next));
     let mut finding = Finding::new(Layer::Scheduler, cause, next).condition(Some(condition));
     let is_sick = |node: &&Value| !node.is_ready() || node.holds("DiskPressure").is_some();
     if rejections.contains(&Rejection::Taint)
         && let Some(sick) = nodes.iter().find(is_sick)
     {
-        finding.next = format!("sampan why node/{}", sick.name());
+        finding.next = command!("sampan why node/{}", sick.name());
         let disk = sick
             .is_ready()
             .then(|| node::disk_full(reader, sick).ok()?)
@@ -137,7 +140,7 @@ pub(super) fn misplaced(_: &Reader<'_>, pod: &Value) -> Outcome {
             "Pod {name} is on the remote node {node} by accident, and the main site cannot reach it there"
         );
         let next =
-            kubectl("delete", Kind::Pod, pod) + "   # its replacement starts at the main site";
+            kubectl("delete", Kind::Pod, pod).comment("its replacement starts at the main site");
         let finding = Finding::new(Layer::Scheduler, cause, next);
         finding.condition(Some(condition)).warning()
     }))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use sampan_message::command;
 use sampan_reasons::api_server::ProxyFailure;
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -225,7 +226,7 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
                         service.name(),
                         workload.name()
                     );
-                    let next = kubectl("scale", kind, workload) + " --replicas=1";
+                    let next = kubectl("scale", kind, workload).with("--replicas=1");
                     scaled_down = Some(
                         Finding::new(Layer::Service, cause, next)
                             .intended()
@@ -298,7 +299,7 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
             pairs(closest.at("metadata.labels"))
         );
     }
-    let next = format!("kubectl get pods -n {namespace} --show-labels");
+    let next = command!("kubectl get pods -n {} --show-labels", namespace);
     Ok(Some(
         Finding::new(Layer::Service, cause, next).all(evidence),
     ))
@@ -605,10 +606,9 @@ fn port_faults(reader: &Reader<'_>, service: &Value) -> Result<PortFaults, Missi
                 None => is_declared,
             };
             let next = match is_program_wrong {
-                true => {
-                    kubectl("exec", Kind::Pod, pod)
-                        + " -- netstat -ltn   # the program must listen on 0.0.0.0"
-                }
+                true => kubectl("exec", Kind::Pod, pod)
+                    .with("-- netstat -ltn")
+                    .comment("the program must listen on 0.0.0.0"),
                 false => kubectl("edit", Kind::Service, service),
             };
             let finding = Finding::new(Layer::Service, cause, next);
@@ -741,8 +741,11 @@ fn no_endpoints(reader: &Reader<'_>, service: &Value) -> Outcome {
     {
         return Ok(None);
     }
-    let next =
-        format!("kubectl get endpointslices -n {namespace} -l kubernetes.io/service-name={name}");
+    let next = command!(
+        "kubectl get endpointslices -n {} -l kubernetes.io/service-name={}",
+        namespace,
+        name
+    );
     let finding = if has_selector(service) {
         cluster::missing(reader, cluster::CONTROLLERS).unwrap_or_else(|| {
             let cause = format!(
@@ -813,8 +816,10 @@ fn manual_endpoints(reader: &Reader<'_>, service: &Value) -> Outcome {
             title(port),
             port.int("port")
         );
-        let next = format!(
-            "kubectl get endpointslices -n {namespace} -l kubernetes.io/service-name={name} -o yaml"
+        let next = command!(
+            "kubectl get endpointslices -n {} -l kubernetes.io/service-name={} -o yaml",
+            namespace,
+            name
         );
         let evidence = format!(
             "ports of its EndpointSlices: {}",

@@ -120,8 +120,10 @@ pub(super) fn of_running_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
             pod.name()
         );
         let next = match pod.controller() {
-            Some(_) => kubectl("delete", Kind::Pod, pod) + "   # its controller replaces it",
-            None => kubectl("get", Kind::Pod, pod) + " -o yaml   # then create it again",
+            Some(_) => kubectl("delete", Kind::Pod, pod).comment("its controller replaces it"),
+            None => kubectl("get", Kind::Pod, pod)
+                .with("-o yaml")
+                .comment("then create it again"),
         };
         Some(
             Finding::new(Layer::Config, cause, next)

@@ -1,11 +1,12 @@
 //! An app that breaks soon after an update. Its node has recorded both versions in an event, which lasts for an hour.
 
+use sampan_message::{Untrusted, command};
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::backup::{OLDER_THAN_DATA, PROTECTED, UNPROTECTED};
 use sampan_types::keys;
-use sampan_util::text::{is_unprintable, shell_word};
 use serde_json::Value;
 
+use super::container;
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::problems::Problem;
@@ -20,12 +21,12 @@ pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {
             && event.text("involvedObject.name") == claim.name()
     });
     Ok(own.max_by_key(|event| event_time(event)).map(|event| {
-        let message = event.text("message").replace(is_unprintable, " ");
+        let message = Untrusted::new(event.text("message"));
         let cause = format!("In namespace {}, {message}", claim.namespace());
         let finding = Finding::new(
             Layer::Storage,
             cause,
-            super::backup::command("snapshots", claim),
+            super::backup::volume_command("snapshots", claim),
         );
         finding
             .keyed(format!("backup/update/{}", claim.namespace()))
@@ -34,7 +35,7 @@ pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {
 }
 
 /// A container that waits because the restore of the cluster has brought back an image that is older than its data.
-pub(super) fn older_than_data(_: &Reader<'_>, pod: &Value) -> Outcome {
+pub(super) fn older_than_data(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let mut statuses = pod
         .list("status.initContainerStatuses")
         .iter()
@@ -49,64 +50,84 @@ pub(super) fn older_than_data(_: &Reader<'_>, pod: &Value) -> Outcome {
         .iter()
         .chain(pod.list("spec.containers"));
     let image = containers.find(|container| container["name"] == status["name"]);
-    let image = shell_word(image.map_or("", |container| container.text("image")));
+    let image = image.map_or("", |container| container.text("image"));
 
     // The items of a list have no kind.
     let pod = &serde_json::json!({"kind": "Pod", "metadata": pod["metadata"]});
-    let workload = format!(
-        "{} -n {}",
-        shell_word(&workload_of(pod).to_lowercase()),
-        pod.namespace()
-    );
+    let workload = workload_of(pod).to_lowercase();
     let app = App::of(pod);
     let update = match app.kind {
-        AppKind::ComposeProject => "run `sampan compose up` with the newer image",
+        AppKind::ComposeProject => format!(
+            "run `{}` with the newer image",
+            reader.typed("sampan compose up")
+        ),
         // Its controller replaces no Pod that has never been ready.
         _ if workload.starts_with("statefulset/") => {
-            "set the newer image again and delete this Pod"
+            "set the newer image again and delete this Pod".to_owned()
         }
-        _ => "set the newer image again",
+        _ => "set the newer image again".to_owned(),
     };
+    let undo = reader.typed(command!("sampan app undo").about(&app.namespace, &app.name));
+    let annotate = command!("sampan kubectl annotate {} -n {}", workload, app.namespace);
+    let annotate = reader.typed(command!(annotate; "{}={}", keys::START_ON_NEWER_DATA, image));
     let cause = format!(
-        "{} waits: {}. To go on, {update}; or return to the data from before the update with `sampan app undo {}`; or start it as it is with `sampan kubectl annotate {workload} {}={image}`",
+        "{} waits: {}. To go on, {update}; or return to the data from before the update with `{undo}`; or start it as it is with `{annotate}`",
         workload_of(pod),
-        status.text("state.waiting.message"),
-        app.arguments(),
-        keys::START_ON_NEWER_DATA,
+        Untrusted::from_node(status.text("state.waiting.message")),
     );
-    Ok(Some(Finding::new(
-        Layer::Image,
-        cause,
-        format!("sampan app undo {}", app.arguments()),
-    )))
+    Ok(Some(Finding::new(Layer::Image, cause, undo)))
+}
+
+/// Whether the message of an update, `updated from A (ID) to B (ID), and ...`, has an image of this workload as a new one.
+///
+/// Nodes also record the event on the other workloads of a project, whose images have not changed.
+fn is_updated(kind: Kind, object: &Value, message: &str) -> bool {
+    let pod = match kind {
+        Kind::Pod => object,
+        Kind::CronJob => object.at("spec.jobTemplate.spec.template"),
+        _ => object.at("spec.template"),
+    };
+    let versions = message.split(", but ").next().unwrap_or_default();
+    let mut new_images = versions
+        .split(" to ")
+        .skip(1)
+        .filter_map(|rest| rest.split([' ', ',']).next());
+    new_images.any(|new| {
+        container::specs(pod).any(|spec| spec.text("image").split('@').next() == Some(new))
+    })
 }
 
 /// Adds the update to a problem whose cause lies in `app`, and the undo if that has its snapshot.
 pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem: &mut Problem) {
+    // No image causes these, and no undo mends them.
+    if [Layer::Scheduler, Layer::Storage, Layer::Node].contains(&problem.layer) {
+        return;
+    }
     let events = [PROTECTED, UNPROTECTED]
         .map(|reason| reader.events_with(("reason", reason), &app.namespace));
     let own = events.into_iter().flatten().filter(|event| {
         event.text("involvedObject.name") == app.name
             && event.text("involvedObject.kind") == app.kind.to_string()
+            && is_updated(app.kind, object, event.text("message"))
     });
     let Some(event) = own.max_by_key(|event| event_time(event)) else {
         return;
     };
 
-    let message = event.text("message").replace(is_unprintable, " ");
+    let message = Untrusted::new(event.text("message"));
     for text in [&mut problem.cause, &mut problem.detail] {
         *text = format!("{}. It was just {message}.", text.trim_end_matches('.'));
     }
     if event["reason"] != PROTECTED {
         return;
     }
-    if let Some(project) = object["metadata"]["labels"][keys::COMPOSE_PROJECT].as_str() {
-        problem.next = format!("sampan compose -p {} undo", shell_word(project));
-    } else if let own = App::of(object)
-        && own.kind == AppKind::Instance
-    {
-        problem.next = format!("sampan app undo {}", own.arguments());
+    let own = App::of(object);
+    // A copy of a project in another namespace has the project's label too.
+    if own.kind == AppKind::ComposeProject && own.name == own.namespace {
+        problem.next = command!("sampan compose undo").about(&own.namespace, &own.name);
+    } else if own.kind == AppKind::Instance {
+        problem.next = command!("sampan app undo").about(&own.namespace, &own.name);
     } else if ![Kind::Pod, Kind::Job].contains(&app.kind) {
-        problem.next = format!("sampan undo {}", app.arguments());
+        problem.next = app.named_in("sampan undo");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use sampan_message::command;
 use serde_json::Value;
 
 use super::requests::{self, Trial};
@@ -194,7 +195,7 @@ fn wrong_name(
         return None;
     };
     Some(
-        Finding::new(Layer::Dns, cause, format!("getent hosts {host}"))
+        Finding::new(Layer::Dns, cause, command!("getent hosts {}", host))
             .with(format!("addresses of {host}: {found}")),
     )
 }

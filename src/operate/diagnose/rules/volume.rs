@@ -33,10 +33,9 @@ fn finding(volume: &Value, cause: String) -> Finding {
         volume.text("spec.persistentVolumeReclaimPolicy")
     );
     let next = match volume.text("status.phase") {
-        "Released" => {
-            kubectl("patch", VOLUME, volume)
-                + r#" -p '{"spec":{"claimRef":null}}'   # the next claim gets its data"#
-        }
+        "Released" => kubectl("patch", VOLUME, volume)
+            .with(r#"-p '{"spec":{"claimRef":null}}'"#)
+            .comment("the next claim gets its data"),
         _ => kubectl("describe", VOLUME, volume),
     };
     Finding::new(Layer::Storage, cause, next).with(evidence)

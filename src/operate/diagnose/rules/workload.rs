@@ -435,7 +435,7 @@ impl<'r, 'a> Workload<'r, 'a> {
         } else if self.desired() == 0 {
             reader.doubt(format!("{title} is scaled to 0"));
         } else if let Some(node) = self.only_node() {
-            let restart = kubectl("rollout restart", self.kind, self.object);
+            let restart = reader.typed(kubectl("rollout restart", self.kind, self.object));
             reader.note(format!("all {} replicas run on node {node}, and would fail together; to spread them: {restart}", self.live()));
         }
     }
@@ -540,7 +540,7 @@ impl<'r, 'a> Workload<'r, 'a> {
 
 fn suspended(_: &Reader<'_>, job: &Value) -> Outcome {
     Ok((job.at("spec.suspend") == true).then(|| {
-        let next = kubectl("patch", Kind::Job, job) + r#" -p '{"spec":{"suspend":false}}'"#;
+        let next = kubectl("patch", Kind::Job, job).with(r#"-p '{"spec":{"suspend":false}}'"#);
         Finding::new(
             Layer::Controller,
             format!("Job {} is suspended", job.name()),

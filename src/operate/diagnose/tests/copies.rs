@@ -57,6 +57,7 @@ async fn missing_data_leads_to_its_best_copy() {
                     .contains("unclaimed on node pi, in /disk/pvc-1_shop_data")
                     && finding
                         .next
+                        .to_string()
                         .starts_with(&format!("{RESTORE} --from-trash unclaimed-1"))
                     && finding.evidence.concat().contains("--from-trash old"),
                 "{finding:?}"
@@ -74,7 +75,7 @@ async fn a_snapshot_comes_before_data_that_was_given_up() {
         "pv",
         annotations,
     );
-    let next = world.why("pod/web").await.finding.next;
+    let next = world.why("pod/web").await.finding.next.to_string();
     assert!(next.starts_with(&format!("{RESTORE}   #")), "{next}");
 }
 
@@ -111,7 +112,7 @@ async fn a_volume_that_is_behind_its_backups_has_a_command_for_either_choice() {
         let annotations = json!({"metadata": {"annotations": {"sampan.io/backup-status": status}}});
         let world = bound(with_copies(&[])).with(Kind::PersistentVolume, "pv", annotations);
         let finding = world.why("pvc/data").await.finding;
-        assert_eq!(finding.next, next);
+        assert_eq!(finding.next.to_string(), next);
         assert!(finding.cause.contains(keep) || next == keep, "{finding:?}");
     }
 }

@@ -26,7 +26,7 @@ async fn a_claim_is_broken_if_its_own_volume_cannot_be_mounted() {
     let world = creating(world).event("Pod-web", 5, "FailedMount", message);
     for object in ["pod/web", "pvc/data"] {
         world.expect(object, Layer::Storage, "does not exist").await;
-        let next = world.why(object).await.finding.next;
+        let next = world.why(object).await.finding.next.to_string();
         assert!(
             next.starts_with(r"sudo ls -ld '/srv/it'\''s'   # on node pi: restore"),
             "{next}"
@@ -156,7 +156,7 @@ async fn an_unreachable_registry_suggests_an_import() {
     let waiting = json!({"reason": "ErrImagePull", "message": "dial tcp: no such host"});
     creating(World::healthy())
         .container(json!({"state": {"waiting": waiting}}))
-        .expect("pod/web", Layer::Image, "`sampan image import`")
+        .expect("pod/web", Layer::Image, "`sudo sampan image import`")
         .await;
 }
 

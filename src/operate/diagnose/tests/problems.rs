@@ -193,26 +193,69 @@ async fn a_start_is_a_problem_only_if_it_lasts() {
 async fn the_next_step_has_the_kubeconfig_of_the_machine_that_shows_it() {
     let mut world = World::healthy().app("db", crashed());
     let logs = "kubectl logs pod/db-1-a -n shop -c main";
-    assert_eq!(world.why("deploy/db").await.finding.next, logs);
+    assert_eq!(world.why("deploy/db").await.finding.next.to_string(), logs);
 
     let on_server = format!("sudo sampan {logs}");
     let problem = &world.overview(true).await.list.problems[0];
-    assert!(problem.next == on_server && problem.report.contains(&on_server));
+    assert!(problem.next.to_string() == on_server && problem.report.contains(&on_server));
     world.local = Some(LocalNode {
         is_server: true,
         ..LocalNode::default()
     });
-    assert_eq!(world.why("deploy/db").await.finding.next, on_server);
+    assert_eq!(
+        world.why("deploy/db").await.finding.next.to_string(),
+        on_server
+    );
+}
+
+/// The problem of a crashing Deployment that runs `db:2`, has these labels, and has an update with this message.
+async fn after_update(labels: Value, message: &str) -> crate::problems::Problem {
+    let about = json!({"kind": "Deployment", "name": "db"});
+    let event =
+        json!({"reason": "UpdateSnapshotTaken", "message": message, "involvedObject": about});
+    let template = json!({"spec": {"containers": [{"name": "main", "image": "db:2@sha256:b"}]}});
+    let deployment = json!({"metadata": {"labels": labels}, "spec": {"template": template}});
+    let world = World::healthy().app("db", crashed());
+    let world = world
+        .with(Kind::Deployment, "db", deployment)
+        .with(Kind::Event, "update", event);
+    world.overview(true).await.list.problems.remove(0)
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_app_that_breaks_after_an_update_names_the_undo() {
-    let event = json!({"reason": "UpdateSnapshotTaken", "message": "updated from db:1 to db:2", "involvedObject": {"kind": "Deployment", "name": "db"}});
-    let world = World::healthy().app("db", crashed());
-    let world = world.with(Kind::Event, "update", event);
-    let problem = &world.overview(true).await.list.problems[0];
-    assert!(problem.cause.ends_with("updated from db:1 to db:2."));
-    assert_eq!(problem.next, "sudo sampan undo deployment/db -n shop");
+    let project = |name: &str| json!({sampan_types::keys::COMPOSE_PROJECT: name});
+    for (labels, next) in [
+        (json!({}), "sudo sampan undo deployment/db -n shop"),
+        (project("shop"), "sudo sampan compose -p shop undo"),
+        // The label speaks for no project in another namespace.
+        (project("notes"), "sudo sampan undo deployment/db -n shop"),
+    ] {
+        let problem = after_update(labels, "updated from db:1 to db:2").await;
+        assert!(problem.cause.ends_with("updated from db:1 to db:2."));
+        assert_eq!(problem.next.to_string(), next);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_update_is_blamed_only_on_the_workload_that_runs_its_image() {
+    for (message, is_blamed) in [
+        ("updated from web:1 (1a) to web:2 (2b)", false),
+        ("updated from db:2 (1a) to db:20 (2b)", false),
+        ("updated from db:1 (1a) to db:2 (2b), and to web:2", true),
+    ] {
+        let problem = after_update(json!({}), message).await;
+        assert_eq!(
+            problem.cause.contains("just updated"),
+            is_blamed,
+            "{message}"
+        );
+        assert_eq!(
+            problem.next.to_string().contains("undo"),
+            is_blamed,
+            "{message}"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -128,6 +128,7 @@ async fn a_closed_port_is_narrowed_down_by_the_command_and_the_log() {
             .await
             .finding
             .next
+            .to_string()
             .starts_with("kubectl exec")
     );
     let log = log_query("web");

@@ -407,7 +407,7 @@ fn the_next_command_names_no_pod_of_a_deployment() {
         ),
     ] {
         let mut problem = affecting("a", &["web"]);
-        problem.next = next.to_owned();
+        problem.next = next.into();
         let summary = Summary::of(&problem, &[], 0);
         assert_eq!(summary.next, expected);
         assert_eq!(summary.app.as_deref(), Some("web"));

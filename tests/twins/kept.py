@@ -11,6 +11,12 @@ DELIBERATE = {
         r"\w+ Pod/[^:]+: status.conditions.Ready=False( NodeNotReady)?$",
     "While Pods hold up a Namespace's deletion, upstream reports that nothing remains":
         r"\w+ Namespace/\S+: status.conditions.Namespace(Content|Finalizers)Remaining=",
+    "A container always shows its last run, which upstream often forgets":
+        r"Sampan Container/\S+: lastState=",
+    "fsGroup leaves the read-only top directory of these volumes alone, and anyone may enter it":
+        r"\w+ Process/\S+: directory=\S+ drwxrw[sx]rw[tx] 0:\d+ \((configMap|secret|downwardAPI|projected)\)$",
+    "Only volumes with a Secret or a token are kept in memory":
+        r"\w+ Process/\S+: filesystem=\S+ \w+ \((downwardAPI|projected)\)$",
 }
 
 # The twins run upstream's 1.34, and we serve 1.37.

@@ -3,8 +3,9 @@
 The caller passes on the Pods from its watches, so it may use one for the cluster or one for each node.
 """
 import itertools
-import queue
+import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from datetime import datetime, timezone
 
@@ -27,6 +28,14 @@ def has_ended(pod: Json) -> bool:
     return pod["status"].get("phase") in ("Succeeded", "Failed")
 
 
+class Backlog:
+    """One worker's Pods by namespace and UID, beginning with the one that it is syncing."""
+
+    def __init__(self) -> None:
+        self.pods: deque[tuple[str, str]] = deque()
+        self.count = threading.Semaphore(0)
+
+
 class Kubelets:
     def __init__(self, client: Client, ready_age: Callable[[Json], float] = lambda _: 0, workers: int = 4) -> None:
         """`ready_age` says how many seconds ago a Pod that becomes ready claims to have done so."""
@@ -39,9 +48,9 @@ class Kubelets:
         self.pods: dict[str, Json] = {}
         self.addresses = itertools.count(1)
         # One Pod always goes to the same worker, so its writes are in order.
-        self.queues: list[queue.Queue[str]] = [queue.Queue() for _ in range(workers)]
-        for uids in self.queues:
-            in_background(self.work, uids)
+        self.backlogs = [Backlog() for _ in range(workers)]
+        for backlog in self.backlogs:
+            in_background(self.work, backlog)
         in_background(self.send_heartbeats)
 
     def register(self, name: str, labels: dict[str, str]) -> None:
@@ -78,19 +87,23 @@ class Kubelets:
             self.pods[pod["metadata"]["uid"]] = pod
             self.enqueue(pod)
 
-    def is_busy(self) -> bool:
-        return any(uids.unfinished_tasks for uids in self.queues)
+    def busy_namespaces(self) -> set[str]:
+        """The namespaces of the Pods that are yet to be synced."""
+        return {namespace for backlog in self.backlogs for namespace, _ in list(backlog.pods)}
 
     def enqueue(self, pod: Json) -> None:
-        uid = pod["metadata"]["uid"]
-        self.queues[hash(uid) % len(self.queues)].put(uid)
+        metadata = pod["metadata"]
+        backlog = self.backlogs[hash(metadata["uid"]) % len(self.backlogs)]
+        backlog.pods.append((metadata["namespace"], metadata["uid"]))
+        backlog.count.release()
 
-    def work(self, uids: queue.Queue[str]) -> None:
-        while True:
-            pod = self.pods.get(uids.get())
+    def work(self, backlog: Backlog) -> None:
+        while backlog.count.acquire():
+            _, uid = backlog.pods[0]
+            pod = self.pods.get(uid)
             if pod and pod["spec"]["nodeName"] in self.alive and pod["spec"]["nodeName"] not in self.stalled:
                 self.sync(pod)
-            uids.task_done()
+            backlog.pods.popleft()
 
     def sync(self, pod: Json) -> None:
         metadata = pod["metadata"]
@@ -98,7 +111,7 @@ class Kubelets:
             # Only a finalizer leaves anyone the time to read the last status.
             if metadata.get("finalizers") and not has_ended(pod):
                 self.end(pod, exit_code=143)
-            if metadata.get("deletionGracePeriodSeconds"):
+            if metadata.get("deletionGracePeriodSeconds") or not metadata.get("finalizers"):
                 options = {"gracePeriodSeconds": 0, "preconditions": {"uid": metadata["uid"]}}
                 self.client.request("DELETE", url_of("Pod", pod), options)
         elif not has_ended(pod):

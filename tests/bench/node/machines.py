@@ -207,7 +207,11 @@ class Machine:
                 if self.output(f"find /run /var/ -xdev -type f -name {name} -exec grep -l {key} {{}} + || true")]
 
     def pids(self):
-        return {int(pid) for file in self.groups["pids"].rglob("cgroup.procs") for pid in file.read_text().split()}
+        found = set()
+        for group, _, _ in os.walk(self.groups["pids"]):
+            with contextlib.suppress(OSError):  # a container's group may just have been removed
+                found.update(map(int, Path(group, "cgroup.procs").read_text().split()))
+        return found
 
     def processes(self):
         """pid: (part, name)"""

@@ -9,6 +9,7 @@ from kubelets import Kubelets, has_ended
 from scenario import NAMESPACE, Step
 
 REVISION = "deployment.kubernetes.io/revision"
+RECOUNTED_KINDS = ("DaemonSet", "PodDisruptionBudget")
 
 
 class Actor:
@@ -149,12 +150,13 @@ class Actor:
             if response.code != 409:
                 return response
 
-    def resync(self) -> None:
-        """Makes the controllers of DaemonSets and budgets count again."""
+    def resync(self) -> int:
+        """Makes the controllers of DaemonSets and budgets count again. Returns the number of those objects."""
         patch = {"metadata": {"annotations": {RESYNC: str(self.observer.round)}}}
-        for item in self.mirror.items(self.namespace):
-            if item["kind"] in ("DaemonSet", "PodDisruptionBudget"):
-                self.client.request("PATCH", url_of(item["kind"], item), patch)
+        items = [item for item in self.mirror.items(self.namespace) if item["kind"] in RECOUNTED_KINDS]
+        for item in items:
+            self.client.request("PATCH", url_of(item["kind"], item), patch)
+        return len(items)
 
     def release(self) -> None:
         patch = {"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}}

@@ -1,7 +1,7 @@
 """A copy of the scenarios' objects, kept current by one watch for each kind."""
 import re
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 
@@ -17,7 +17,7 @@ class Mirror:
         self.lock = threading.Lock()
         # By scenario and UID. A scenario's cluster-scoped objects have names that begin with its namespace.
         self.objects: dict[str, dict[str, Json]] = defaultdict(dict)
-        self.changes = 0
+        self.changes: Counter[str] = Counter()
 
     def start(self, listeners: dict[str, Listener]) -> None:
         for kind in KINDS:
@@ -32,13 +32,17 @@ class Mirror:
         item["kind"] = kind
         metadata.pop("managedFields", None)
         with self.lock:
-            self.changes += 1
+            self.changes[scenario[0]] += 1
             if deleted:
                 self.objects[scenario[0]].pop(metadata["uid"], None)
             else:
                 self.objects[scenario[0]][metadata["uid"]] = item
         if listener:
             listener(item, deleted)
+
+    def change_counts(self) -> Counter[str]:
+        with self.lock:
+            return self.changes.copy()
 
     def items(self, namespace: str, kind: str = "") -> list[Json]:
         with self.lock:

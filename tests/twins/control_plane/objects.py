@@ -47,8 +47,9 @@ def template(rng: Random, name: str, claims: list[str]) -> Json:
     spec = {"containers": [container], **placement(rng)}
     if rng.random() < 0.4:
         key = rng.choice([TAINT, "node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"])
-        toleration = {"key": key, "operator": "Exists", "effect": "NoExecute", **some(rng, 0.6, tolerationSeconds=0)}
-        spec["tolerations"] = [toleration]
+        # Without a NoSchedule taint beside it, an evicted Pod would return to its node again and again.
+        limit = some(rng, 0.6, tolerationSeconds=3600 if key == TAINT else 0)
+        spec["tolerations"] = [{"key": key, "operator": "Exists", "effect": "NoExecute", **limit}]
     if claims and rng.random() < 0.6:
         spec["volumes"] = [{"name": "shared", "persistentVolumeClaim": {"claimName": rng.choice(claims)}}]
     return {"metadata": {"labels": {"app": name, "version": "v1"}}, "spec": spec}

@@ -1,5 +1,6 @@
 """Runs scenarios side by side on one control plane."""
 import uuid
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from client import Client, Json, condition, url
@@ -9,68 +10,78 @@ from control_plane.provisioner import Provisioner
 from control_plane.servers import SampanServer, UpstreamServer
 from kubelets import Kubelets
 from machines import Machine, until
-from quiet import wait_until_quiet
-from scenario import Scenario, Trace, namespace_of, rounds
+from quiet import UNSETTLED, Settling
+from scenario import Facts, Round, Scenario, Trace, namespace_of, rounds
 
 # Longer than the one second by which upstream batches a Job's changes and polls for a bound volume.
 QUIET_SECONDS = 2
 # Longer than a silent node's grace period, and than the quarantine of a deleted node's Pods.
 SETTLE_TIMEOUT_SECONDS = 80
+POLL_SECONDS = 0.25
 MAX_ROUNDS = 14
 
 
 def perform(machine: Machine, scenarios: list[Scenario], slowness: float) -> list[Trace]:
     assert isinstance(machine, SampanServer | UpstreamServer)
-    client = Client()
     machine.start(first=True)
-    wait_for_controllers(machine, client)
-
-    actors: dict[str, Actor] = {}
-
-    def ready_age(pod: Json) -> float:
-        # A ReplicaSet removes its youngest Pods first, but ages within a factor of two count as equal.
-        return 60 * 2.5 ** (MAX_ROUNDS - actors[pod["metadata"]["namespace"]].observer.round)
-
-    kubelets = Kubelets(client, ready_age)
-    provisioner = Provisioner(client)
-    mirror = Mirror(client)
-    for namespace in map(namespace_of, range(len(scenarios))):
-        actors[namespace] = Actor(namespace, client, mirror, kubelets)
-    mirror.start({"Pod": kubelets.on_pod, "PersistentVolumeClaim": provisioner.on_claim,
-                  "PersistentVolume": provisioner.on_volume})
-
-    def is_due() -> bool:
-        return kubelets.is_busy() or any(awaits_timer(mirror.items(namespace), kubelets) for namespace in actors)
-
-    def settle() -> None:
-        wait_until_quiet(machine, lambda: mirror.changes, is_due, QUIET_SECONDS * slowness, SETTLE_TIMEOUT_SECONDS)
+    cluster = Cluster(machine, len(scenarios), slowness)
 
     traces: list[Trace] = [{} for _ in scenarios]
-    with ThreadPoolExecutor(4) as pool:
-        list(pool.map(Actor.set_up, actors.values()))
-        settle()
-        for current in rounds(scenarios):
-            def act(number: int) -> list[str]:
-                return [actors[namespace_of(number)].perform(step) for step in current.steps[number]]
-
-            outcomes = list(pool.map(act, current.steps))
-            if current.shared_verb:
-                machine.restart()
-                wait_for_controllers(machine, client)
-            settle()
-            if isinstance(machine, UpstreamServer):
-                # Upstream leaves these counts stale until the next change. Sampan gets no such help.
-                for number, steps in current.steps.items():
-                    if any(step.kind == "Node" or step.verb == "relabel" for step in steps):
-                        actors[namespace_of(number)].resync()
-                settle()
-
-            for number, outcome in zip(current.steps, outcomes):
-                actor = actors[namespace_of(number)]
-                facts = actor.observer.observe(mirror.items(actor.namespace))
-                facts.update(outcome)
-                traces[number][current.reached[number]] = facts
+    for current in rounds(scenarios):
+        for number, facts in cluster.play(current).items():
+            traces[number][current.reached[number]] = facts
     return traces
+
+
+class Cluster:
+    """A control plane with what is simulated around it, and an actor for each scenario."""
+
+    def __init__(self, machine: SampanServer | UpstreamServer, count: int, slowness: float) -> None:
+        self.machine = machine
+        self.client = Client()
+        wait_for_controllers(machine, self.client)
+        self.kubelets = Kubelets(self.client, self.ready_age)
+        self.mirror = Mirror(self.client)
+        self.actors = {namespace: Actor(namespace, self.client, self.mirror, self.kubelets)
+                       for namespace in map(namespace_of, range(count))}
+        self.pool = ThreadPoolExecutor(4)
+        self.settling = Settling(machine, self.mirror.change_counts, self.due, POLL_SECONDS, QUIET_SECONDS * slowness,
+                                 SETTLE_TIMEOUT_SECONDS)
+
+        provisioner = Provisioner(self.client)
+        self.mirror.start({"Pod": self.kubelets.on_pod, "PersistentVolumeClaim": provisioner.on_claim,
+                           "PersistentVolume": provisioner.on_volume})
+        list(self.pool.map(Actor.set_up, self.actors.values()))
+        self.settling.wait()
+
+    def ready_age(self, pod: Json) -> float:
+        """A ReplicaSet removes its youngest Pods first, but ages within a factor of two count as equal."""
+        return 60 * 2.5 ** (MAX_ROUNDS - self.actors[pod["metadata"]["namespace"]].observer.round)
+
+    def due(self) -> set[str]:
+        waiting = {namespace for namespace in self.actors if awaits_timer(self.mirror.items(namespace), self.kubelets)}
+        return waiting | self.kubelets.busy_namespaces()
+
+    def play(self, current: Round) -> dict[int, Facts]:
+        actors = {number: self.actors[namespace_of(number)] for number in current.steps}
+        outcomes = list(self.pool.map(lambda number: list(map(actors[number].perform, current.steps[number])), actors))
+        if current.shared_verb:
+            self.machine.restart()
+            wait_for_controllers(self.machine, self.client)
+        self.settling.wait()
+
+        if isinstance(self.machine, UpstreamServer):
+            # After these steps upstream leaves some counts stale until the next change. Sampan gets no such help.
+            stale = [actor for number, actor in actors.items()
+                     if any(step.kind == "Node" or step.verb == "relabel" for step in current.steps[number])]
+            if sum(actor.resync() for actor in stale):
+                self.settling.wait()
+
+        observed = {}
+        for (number, actor), outcome in zip(actors.items(), outcomes):
+            unsettled = [UNSETTLED] if actor.namespace in self.settling.stuck else []
+            observed[number] = actor.observer.observe(self.mirror.items(actor.namespace)) + Counter(outcome + unsettled)
+        return observed
 
 
 def wait_for_controllers(machine: Machine, client: Client) -> None:

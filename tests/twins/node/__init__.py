@@ -4,4 +4,4 @@ from node.perform import perform
 from node.systems import SampanNode, UpstreamNode
 from sides import Twin
 
-TWIN = Twin(generate, perform, upstream=UpstreamNode, sampan=SampanNode, batch_size=25)
+TWIN = Twin(generate, perform, upstream=UpstreamNode, sampan=SampanNode, batch_size=50)

@@ -41,8 +41,11 @@ def status_facts(pod: Json) -> Iterator[str]:
 
     for entry in container_statuses(pod):
         subject = f"Container/{name}/{entry['name']}"
-        for key in "ready", "started", "restartCount":
+        for key in "ready", "started":
             yield f"{subject}: {key}={entry.get(key)}"
+        # With a new sandbox, upstream forgets the restarts of every init container but the first.
+        if entry not in status.get("initContainerStatuses", [])[1:]:
+            yield f"{subject}: restartCount={entry['restartCount']}"
         for key in "state", "lastState":
             for kind, state in entry.get(key, {}).items():
                 yield f"{subject}: {key}={kind} {state.get('reason', '')} {state.get('exitCode', '')}"
@@ -53,7 +56,26 @@ def note_facts(notes: Path) -> Iterator[str]:
         yield f"Container/{path.parent.name}/{path.stem}: {path.suffix[1:]}={', '.join(path.read_text().splitlines())}"
 
 
-def process_facts(pid: int) -> Iterator[str]:
+def volume_kinds(pod: Json, name: str) -> dict[str, str]:
+    """The kind of each volume that a container mounts, by its path."""
+    spec = pod["spec"]
+    kinds = {}
+    for volume in spec["volumes"]:
+        kind = next(key for key in volume if key != "name")
+        has_secret = any({"secret", "serviceAccountToken"} & set(source) for source in volume[kind].get("sources", []))
+        kinds[volume["name"]] = "secret" if has_secret else kind
+    container = next(entry for entry in spec["containers"] + spec.get("initContainers", []) if entry["name"] == name)
+    return {mount["mountPath"]: kinds[mount["name"]] for mount in container["volumeMounts"]}
+
+
+def process_facts(pid: int, kinds: dict[str, str]) -> Iterator[str]:
+    """A fact about a mount point ends with the kind of its volume."""
+    for fact in plain_process_facts(pid):
+        kind = kinds.get(fact.partition("=")[2].partition(" ")[0]) if not fact.startswith("env=") else None
+        yield f"{fact} ({kind})" if kind else fact
+
+
+def plain_process_facts(pid: int) -> Iterator[str]:
     for line in proc(pid, "status").splitlines():
         key, _, value = line.partition(":")
         if key in PROCESS_FIELDS:
@@ -63,7 +85,8 @@ def process_facts(pid: int) -> Iterator[str]:
     for line in proc(pid, "mounts").splitlines():
         _, path, kind, options, *_ = line.split()
         if path == "/" or path[1:].startswith(VISIBLE_PATHS):
-            yield f"mount={path} {kind} {','.join(sorted(MOUNT_FLAGS.intersection(options.split(','))))}"
+            yield f"filesystem={path} {kind}"
+            yield f"mount={path} {','.join(sorted(MOUNT_FLAGS.intersection(options.split(','))))}"
     for path in VISIBLE_PATHS:
         yield from file_facts(Path(f"/proc/{pid}/root"), path)
 

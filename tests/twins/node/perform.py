@@ -1,20 +1,20 @@
 """Runs scenarios side by side on one node."""
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 
 from client import Client, Json, url
 from machines import PAUSE, WEB, Machine, until
 from node import observe
 from node.actions import home_of, perform_step, set_up
 from node.systems import SYNC_SECONDS, SampanNode, UpstreamNode
-from quiet import wait_until_quiet
+from quiet import UNSETTLED, Settling
 from scenario import NAMESPACE, Facts, Scenario, Trace, namespace_of, rounds
 
 # Longer than upstream's refresh of mounted files with its jitter, and than two failures of a probe.
 QUIET_SECONDS = SYNC_SECONDS * 1.5 + 1
 # Longer than the back-off of a container's fourth restart.
 SETTLE_TIMEOUT_SECONDS = 70
-POLL_SECONDS = 1
+POLL_SECONDS = 1.5
 POD_ADDRESS = re.compile(r"10\.42\.\d+\.\d+")
 
 
@@ -24,6 +24,8 @@ def perform(machine: Machine, scenarios: list[Scenario], slowness: float) -> lis
     until(machine.ready, pause=0.5)
     until(lambda: has_images(machine.api("GET", url("Node", name="n1"))), pause=0.5)
     node = Node(machine)
+    settling = Settling(machine, node.poll, node.unsettled, POLL_SECONDS, QUIET_SECONDS * slowness,
+                        SETTLE_TIMEOUT_SECONDS)
     for number in range(len(scenarios)):
         set_up(machine, node.client, namespace_of(number))
 
@@ -33,13 +35,12 @@ def perform(machine: Machine, scenarios: list[Scenario], slowness: float) -> lis
                     for number, steps in current.steps.items()}
         if current.shared_verb:
             node.interrupt(current.shared_verb)
+        settling.wait()
 
-        wait_until_quiet(machine, node.poll, lambda: bool(node.unsettled() - node.stuck), QUIET_SECONDS * slowness,
-                         SETTLE_TIMEOUT_SECONDS, POLL_SECONDS)
-        # A Pod that hangs must not use up the timeout of every later round.
-        node.stuck = node.unsettled()
         for number, outcome in outcomes.items():
-            traces[number][current.reached[number]] = node.facts(namespace_of(number)) + Counter(outcome)
+            namespace = namespace_of(number)
+            unsettled = [UNSETTLED] if namespace in settling.stuck else []
+            traces[number][current.reached[number]] = node.facts(namespace) + Counter(outcome + unsettled)
     return traces
 
 
@@ -55,8 +56,6 @@ class Node:
         self.client = Client()
         self.pods: list[Json] = []
         self.processes: dict[str, int] = {}
-        # The namespaces that had not settled at the end of the last round.
-        self.stuck: set[str] = set()
 
     def interrupt(self, verb: str) -> None:
         if verb == "restart":
@@ -74,15 +73,18 @@ class Node:
         until(lambda: self.client.create_named("Pod", "default", verb, {"spec": spec}).code in (201, 409), pause=0.5)
         until(lambda: self.machine.api("GET", url("Pod", "default", verb))["status"]["phase"] == "Succeeded", pause=0.5)
 
-    def poll(self) -> object:
-        """Returns something that changes when a Pod does."""
+    def poll(self) -> dict[str, set[str]]:
+        """The statuses and processes of each namespace."""
         pods = self.client.request("GET", url("Pod")).checked()["items"]
         self.pods = [pod for pod in pods if pod["metadata"]["namespace"] not in ("default", "kube-system")]
         self.processes = observe.container_processes(self.machine)
 
-        pods = [pod for pod in self.pods if pod["metadata"]["namespace"] not in self.stuck]
-        processes = {name: pid for name, pid in self.processes.items() if name.split("/")[0] not in self.stuck}
-        return [list(observe.status_facts(pod)) for pod in pods], processes
+        states: dict[str, set[str]] = defaultdict(set)
+        for pod in self.pods:
+            states[pod["metadata"]["namespace"]].update(observe.status_facts(pod))
+        for marker, pid in self.processes.items():
+            states[marker.split("/")[0]].add(f"process {pid}")
+        return states
 
     def unsettled(self) -> set[str]:
         return {pod["metadata"]["namespace"] for pod in self.pods if not self.is_settled(pod)}
@@ -114,10 +116,13 @@ class Node:
         lines = list(observe.note_facts(home / "notes"))
         for volume in "claim", "host":
             lines += [f"Disk: {fact}" for fact in observe.file_facts(home, volume)]
-        for pod in self.pods:
-            if pod["metadata"]["namespace"] == namespace:
-                lines += observe.status_facts(pod)
-        for name, pid in self.processes.items():
-            if name.startswith(f"{namespace}/"):
-                lines += [f"Process{name.removeprefix(namespace)}: {fact}" for fact in observe.process_facts(pid)]
+        pods = {pod["metadata"]["name"]: pod for pod in self.pods if pod["metadata"]["namespace"] == namespace}
+        for pod in pods.values():
+            lines += observe.status_facts(pod)
+
+        for marker, pid in self.processes.items():
+            own_namespace, name, container = marker.split("/")
+            if own_namespace == namespace:
+                kinds = observe.volume_kinds(pods[name], container) if name in pods else {}
+                lines += [f"Process/{name}/{container}: {fact}" for fact in observe.process_facts(pid, kinds)]
         return Counter(POD_ADDRESS.sub("IP", line).replace(namespace, NAMESPACE).rstrip() for line in lines)

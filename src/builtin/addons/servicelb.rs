@@ -150,16 +150,61 @@ fn is_selected(node: &Node, service: &Service, nodes: &[Arc<Node>]) -> bool {
         && pool.is_none_or(|pool| label(&node.metadata, POOL_LABEL) == Some(pool))
 }
 
+/// Nodes, by the state of the endpoints that they have for a Service.
+#[derive(Debug, Clone, Default)]
+struct EndpointNodes {
+    ready: BTreeSet<String>,
+    /// Also those whose endpoints are terminating but still serve.
+    serving: BTreeSet<String>,
+}
+
+impl EndpointNodes {
+    fn of(slices: &[Arc<EndpointSlice>]) -> Self {
+        let mut nodes = Self::default();
+        for endpoint in slices
+            .iter()
+            .flat_map(|slice| slice.endpoints.iter().flatten())
+        {
+            let state = endpoint.conditions.clone().unwrap_or_default();
+            let is_ready = state.ready != Some(false);
+            let is_draining = state.serving != Some(false) && state.terminating == Some(true);
+            if is_ready {
+                nodes.ready.extend(endpoint.node_name.clone());
+            }
+            if is_ready || is_draining {
+                nodes.serving.extend(endpoint.node_name.clone());
+            }
+        }
+        nodes
+    }
+}
+
 /// The nodes that can carry the Service's pool address.
-async fn carriers(service: &Service, nodes: &[Arc<Node>], api: &Reconciler) -> BTreeSet<String> {
-    let with_endpoints = endpoint_nodes(service, api).await;
-    let selected = nodes
+async fn carriers(service: &Service, nodes: &[Arc<Node>], api: &Reconciler) -> EndpointNodes {
+    let selected: BTreeSet<String> = nodes
         .iter()
-        .filter(|node| is_selected(node, service, nodes));
-    let names = selected.filter_map(|node| node.metadata.name.clone());
-    names
-        .filter(|name| with_endpoints.as_ref().is_none_or(|all| all.contains(name)))
-        .collect()
+        .filter(|node| is_selected(node, service, nodes))
+        .filter_map(|node| node.metadata.name.clone())
+        .collect();
+    match endpoint_nodes(service, api).await {
+        Some(local) => EndpointNodes {
+            ready: &selected & &local.ready,
+            serving: &selected & &local.serving,
+        },
+        None => EndpointNodes {
+            ready: selected.clone(),
+            serving: selected,
+        },
+    }
+}
+
+/// The nodes that may announce an address, given the carriers of each Service that has it. Draining endpoints count
+/// only while none is ready, so that the address moves to their replacement at once.
+fn announcers(services: &[EndpointNodes]) -> BTreeSet<String> {
+    if services.iter().all(|nodes| nodes.ready.is_empty()) {
+        return common_carriers(services.iter().map(|nodes| &nodes.serving));
+    }
+    common_carriers(services.iter().map(|nodes| &nodes.ready))
 }
 
 /// The nodes that can carry an address for all Services that share it. One that no node can serve does not take the others down.
@@ -168,8 +213,8 @@ fn common_carriers<'a>(each: impl IntoIterator<Item = &'a BTreeSet<String>>) -> 
     served.reduce(|all, one| &all & &one).unwrap_or_default()
 }
 
-/// With `externalTrafficPolicy: Local`, the nodes that have a ready endpoint; `None` if any node can forward.
-async fn endpoint_nodes(service: &Service, api: &Reconciler) -> Option<BTreeSet<String>> {
+/// With `externalTrafficPolicy: Local`, the nodes that have an endpoint; `None` if any node can forward.
+async fn endpoint_nodes(service: &Service, api: &Reconciler) -> Option<EndpointNodes> {
     let policy = service.spec.as_ref()?.external_traffic_policy.as_deref();
     (policy == Some("Local")).then_some(())?;
     let (key, slices) = (
@@ -181,10 +226,5 @@ async fn endpoint_nodes(service: &Service, api: &Reconciler) -> Option<BTreeSet<
         ("kubernetes.io/service-name", &key.name),
         |_| true,
     );
-    let endpoints = slices
-        .iter()
-        .flat_map(|slice| slice.endpoints.iter().flatten());
-    let ready = endpoints
-        .filter(|one| one.conditions.as_ref().and_then(|state| state.ready) != Some(false));
-    Some(ready.filter_map(|one| one.node_name.clone()).collect())
+    Some(EndpointNodes::of(&slices))
 }

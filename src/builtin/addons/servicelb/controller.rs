@@ -111,7 +111,7 @@ impl Controller {
         let mut users: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
         for (service, assignment) in managed.iter().zip(&*assignments) {
             let name = ObjectKey::of(&service.metadata).to_string();
-            let user = (name, carriers(service, nodes, api).await);
+            let user = (name, carriers(service, nodes, api).await.ready);
             for address in &assignment.addresses {
                 users.entry(*address).or_default().push(user.clone());
             }
@@ -152,7 +152,7 @@ impl Controller {
                 let endpoint_nodes = endpoint_nodes(service, api).await;
                 wishes.push(AddressRequest {
                     service: Arc::clone(service),
-                    endpoint_nodes,
+                    endpoint_nodes: endpoint_nodes.map(|nodes| nodes.serving),
                 });
             }
             node_addresses::assign(&wishes, others, &nodes, self.settings.ingress_annotation)

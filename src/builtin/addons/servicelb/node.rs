@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::{
-    FROM_POOL, PoolReport, PortReport, addresses, carriers, common_carriers, condition,
+    EndpointNodes, FROM_POOL, PoolReport, PortReport, addresses, announcers, carriers, condition,
     is_load_balancer, is_managed, listeners, other_addresses, pool_health, port_name, ports,
 };
 use crate::announce::{Candidate, Status};
@@ -147,7 +147,7 @@ impl Agent {
     }
 
     async fn announce(&mut self, services: &[Arc<Service>], api: &Reconciler) {
-        let mut users: BTreeMap<IpAddr, Vec<BTreeSet<String>>> = BTreeMap::new();
+        let mut users: BTreeMap<IpAddr, Vec<EndpointNodes>> = BTreeMap::new();
         for service in services {
             let nodes = api.follow::<Node>(|_| true).await.list(None);
             let carriers = carriers(service, &nodes, api).await;
@@ -155,7 +155,7 @@ impl Agent {
                 users.entry(address).or_default().push(carriers.clone());
             }
         }
-        users.retain(|_, each| common_carriers(&*each).contains(&self.node.name));
+        users.retain(|_, each| announcers(each).contains(&self.node.name));
         for (_, (running, _)) in self
             .announced
             .extract_if(.., |address, _| !users.contains_key(address))

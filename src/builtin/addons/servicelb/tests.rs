@@ -264,3 +264,31 @@ fn a_silent_node_keeps_its_address_only_behind_an_uplink() {
         assert_eq!(on_nodes(&services, &[silent]), [expected]);
     }
 }
+
+#[test]
+fn a_draining_endpoint_keeps_its_node_and_yields_a_pool_address_to_a_ready_one() {
+    let nodes = |endpoints: &[(&str, &Value)]| {
+        let endpoints = endpoints.iter().map(
+            |(node, state)| json!({"addresses": ["10.42.0.2"], "nodeName": node, "conditions": state}),
+        );
+        let slice =
+            json!({"metadata": {}, "addressType": "IPv4", "endpoints": Vec::from_iter(endpoints)});
+        EndpointNodes::of(&[object(slice)])
+    };
+    let announcing = |services: &[EndpointNodes]| Vec::from_iter(announcers(services));
+    let ready = json!({});
+    let draining = json!({"ready": false, "serving": true, "terminating": true});
+    let stopped = json!({"ready": false, "serving": false, "terminating": true});
+    let starting = json!({"ready": false});
+
+    let last = nodes(&[("a", &draining), ("b", &starting), ("c", &stopped)]);
+    assert_eq!(Vec::from_iter(&last.serving), ["a"]);
+    assert_eq!(announcing(std::slice::from_ref(&last)), ["a"]);
+
+    let replaced = nodes(&[("a", &draining), ("b", &ready)]);
+    assert_eq!(Vec::from_iter(&replaced.serving), ["a", "b"]);
+    assert_eq!(announcing(&[replaced]), ["b"]);
+
+    let sharing_the_address = nodes(&[("b", &ready)]);
+    assert_eq!(announcing(&[last, sharing_the_address]), ["b"]);
+}

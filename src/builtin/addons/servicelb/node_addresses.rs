@@ -9,7 +9,8 @@ use sampan_client::{ObjectKey, nodes, site};
 use sampan_types::keys;
 
 use super::{
-    Assignment, PortReport, entries, external_addresses, has_family, is_selected, port_name, ports,
+    Assignment, PortReport, entries, exposure, external_addresses, has_family, is_selected,
+    port_name, ports,
 };
 
 const INGRESS: &str = "the ingress controller (--disable=ingress frees it)";
@@ -124,6 +125,9 @@ pub(super) fn assign(
                 assignment
                     .addresses
                     .extend(own.iter().filter(|ip| has_family(service, **ip)));
+                assignment
+                    .warnings
+                    .extend(exposure::tainted_node(service, node));
             }
         }
     }

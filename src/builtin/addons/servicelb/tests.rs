@@ -292,3 +292,72 @@ fn a_draining_endpoint_keeps_its_node_and_yields_a_pool_address_to_a_ready_one()
     let sharing_the_address = nodes(&[("b", &ready)]);
     assert_eq!(announcing(&[last, sharing_the_address]), ["b"]);
 }
+
+#[test]
+fn a_tainted_node_keeps_serving_and_a_warning_says_how_to_close_its_ports() {
+    let outcome = |key: &str, effect: &str, tolerations: &str| {
+        let mut tainted = node("a", "10.0.0.1", json!({}), "");
+        let spec = json!({"taints": [{"key": key, "value": "true", "effect": effect}]});
+        Arc::make_mut(&mut tainted).spec = serde_json::from_value(spec).unwrap();
+        let web = service("web", "TCP/80", |service| {
+            service["metadata"]["annotations"] =
+                json!({"svccontroller.k3s.cattle.io/tolerations": tolerations});
+        });
+        on_nodes(&[web], &[tainted]).remove(0)
+    };
+    for (effect, tolerations) in [
+        ("NoSchedule", "[]"),
+        (
+            "NoExecute",
+            "[{key: edge, operator: Exists, effect: NoSchedule}]",
+        ),
+        ("NoSchedule", "[{key: edge, value: other}]"),
+        ("NoSchedule", "[{"),
+    ] {
+        let found = outcome("edge", effect, tolerations);
+        let start = format!("10.0.0.1[node a serves this Service despite its taint edge:{effect}.");
+        assert!(
+            found.starts_with(&start) && found.contains(EXCLUDE_LABEL),
+            "{found}"
+        );
+    }
+    for (key, effect, tolerations) in [
+        ("edge", "PreferNoSchedule", "[]"),
+        (
+            "edge",
+            "NoSchedule",
+            r#"[{"key": "edge", "value": "true"}]"#,
+        ),
+        ("edge", "NoExecute", "- operator: Exists"),
+        ("CriticalAddonsOnly", "NoExecute", "[]"),
+        ("node-role.kubernetes.io/control-plane", "NoSchedule", "[]"),
+        ("node.kubernetes.io/unschedulable", "NoSchedule", "[]"),
+    ] {
+        assert_eq!(outcome(key, effect, tolerations), "10.0.0.1", "{key}");
+    }
+}
+
+#[test]
+fn source_ranges_that_leave_a_family_open_get_a_warning() {
+    let addresses = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap());
+    let warning = |ranges: &[&str], addresses: &[IpAddr]| {
+        let web = service("web", "TCP/80", |service| {
+            service["spec"]["loadBalancerSourceRanges"] = json!(ranges)
+        });
+        exposure::unrestricted_family(&web, addresses).map(|(_, message)| message)
+    };
+    assert!(
+        warning(&["10.0.0.0/8"], &addresses)
+            .unwrap()
+            .contains("every IPv6 client")
+    );
+    assert!(
+        warning(&["fd00::/8"], &addresses)
+            .unwrap()
+            .contains("every IPv4 client")
+    );
+    assert_eq!(warning(&["10.0.0.0/8"], &addresses[..1]), None);
+    for ranges in [&[][..], &["0.0.0.0/0"], &["10.0.0.0/8", "::/128"]] {
+        assert_eq!(warning(ranges, &addresses), None);
+    }
+}

@@ -16,6 +16,7 @@ pub mod model;
 pub mod render;
 mod run;
 pub mod settings;
+mod source_ranges;
 pub mod table;
 pub mod topology;
 mod tracking;

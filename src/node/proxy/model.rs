@@ -16,6 +16,7 @@ use sampan_netlink::nft::build::{SCTP, TCP, UDP};
 use sampan_types::keys;
 
 use crate::settings::{Node, NodeTopology, OtherAddresses};
+use crate::source_ranges;
 
 /// Names the Service that a slice belongs to.
 pub const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -96,8 +97,8 @@ pub struct ServicePort {
     pub cluster_ip: IpAddr,
     pub external_ips: Vec<IpAddr>,
     pub load_balancer_ips: Vec<IpAddr>,
-    /// The sources allowed through the load balancer; empty allows all.
-    pub source_ranges: Vec<IpNet>,
+    /// The sources allowed through the load balancer; `None` allows all.
+    pub source_ranges: Option<Vec<IpNet>>,
     /// The session affinity timeout, if affinity is enabled.
     pub affinity: Option<Duration>,
     pub internal_local: bool,
@@ -215,7 +216,7 @@ pub fn service_ports(service: &Service, family: Family) -> Vec<ServicePort> {
         cluster_ip,
         external_ips: parse_addresses(spec.external_ips.iter().flatten(), family),
         load_balancer_ips: load_balancer_ips(service, family),
-        source_ranges: parse_ranges(spec.load_balancer_source_ranges.iter().flatten(), family),
+        source_ranges: source_ranges::of(service, family),
         affinity: affinity(service),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         external_local: spec.external_traffic_policy.as_deref() == Some("Local"),
@@ -304,13 +305,6 @@ fn parse_addresses<'a>(texts: impl Iterator<Item = &'a String>, family: Family) 
     texts
         .filter_map(|text| text.parse().ok())
         .filter(|address| is_of(*address, family))
-        .collect()
-}
-
-fn parse_ranges<'a>(texts: impl Iterator<Item = &'a String>, family: Family) -> Vec<IpNet> {
-    texts
-        .filter_map(|text| text.trim().parse().ok())
-        .filter(|range: &IpNet| is_of(range.addr(), family))
         .collect()
 }
 
@@ -516,7 +510,7 @@ mod tests {
             ["198.51.100.1".parse::<IpAddr>().unwrap()]
         );
         assert_eq!(v4[0].affinity, Some(Duration::from_secs(10800)));
-        assert_eq!(v4[0].source_ranges.len(), 1);
+        assert_eq!(v4[0].source_ranges.as_ref().unwrap().len(), 1);
         assert!(v4[0].external_local && !v4[0].internal_local);
         let v6 = service_ports(&service, Family::Ip6);
         assert_eq!(v6[0].cluster_ip, "fd00::9".parse::<IpAddr>().unwrap());

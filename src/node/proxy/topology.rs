@@ -110,7 +110,7 @@ mod tests {
             cluster_ip: "10.43.0.1".parse().unwrap(),
             external_ips: vec![],
             load_balancer_ips: vec![],
-            source_ranges: vec![],
+            source_ranges: None,
             affinity: None,
             internal_local,
             external_local,

@@ -244,7 +244,10 @@ impl PortRenderer<'_> {
 
     /// Only the listed networks may come in through the load balancer's addresses.
     fn firewall(&mut self) {
-        if self.port.source_ranges.is_empty() || self.port.load_balancer_ips.is_empty() {
+        let Some(mut allowed) = self.port.source_ranges.clone() else {
+            return;
+        };
+        if self.port.load_balancer_ips.is_empty() {
             return;
         }
         let name = names::firewall_chain(self.port);
@@ -252,7 +255,6 @@ impl PortRenderer<'_> {
             let key = self.destination(ip);
             self.verdict(FIREWALL_IPS, key, Verdict::Goto(name.clone()));
         }
-        let mut allowed = self.port.source_ranges.clone();
         // If this node is allowed, also allow the load balancer's addresses, which it may hold as a
         // source.
         let has_us = |range: &IpNet| self.node.addresses.iter().any(|ip| range.contains(ip));

@@ -460,6 +460,9 @@ fn load_balancer_addresses_admit_only_the_listed() {
     lab.apply(&render(&[object("203.0.113.0/24")], &endpoints, &node()));
     let error = lab.connect(&lab.client, "198.51.100.7:80").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
+    lab.apply(&render(&[object("unreadable")], &endpoints, &node()));
+    let error = lab.connect(&lab.client, "198.51.100.7:80").unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut);
 }
 
 #[test]

@@ -390,11 +390,16 @@ impl Trial<'_, '_> {
             )));
         }
         let ranges = self.object.list("spec.loadBalancerSourceRanges");
+        let annotated = self
+            .object
+            .annotation("service.beta.kubernetes.io/load-balancer-source-ranges");
         let hint = if !ranges.is_empty() {
             format!(
                 "loadBalancerSourceRanges admits only {}",
                 join(ranges.iter().map(plain))
             )
+        } else if let Some(ranges) = annotated.filter(|text| !text.trim().is_empty()) {
+            format!("its annotation load-balancer-source-ranges admits only {ranges}")
         } else if self.object.text("spec.externalTrafficPolicy") == "Local" {
             "with externalTrafficPolicy: Local, only nodes that run one of its Pods serve it"
                 .to_owned()

@@ -11,6 +11,7 @@ use crate::fields::Field;
 use crate::filters::redirect::Redirect;
 use crate::filters::respond::Respond;
 use crate::problem::Problem;
+use crate::ranges::Ranges;
 use crate::routes::{Precedence, Route, Tier};
 use crate::virtual_hosts::Mode;
 
@@ -27,6 +28,18 @@ pub(super) fn address(service: Field<'_>) -> Result<Option<String>, Problem> {
         annotations.get("metallb.universe.tf/loadBalancerIPs"),
     ]);
     Ok(given.list()?.into_iter().next())
+}
+
+/// The clients that a Service of the chart admits. The annotation counts while the field is empty.
+fn admitted_ranges(service: Field<'_>) -> Result<Ranges, Problem> {
+    let ranges = service_field(service, "loadBalancerSourceRanges").ranges()?;
+    if !ranges.0.is_empty() {
+        return Ok(ranges);
+    }
+    let annotations = service.get("annotations");
+    annotations
+        .get("service.beta.kubernetes.io/load-balancer-source-ranges")
+        .ranges()
 }
 
 pub(super) fn read(
@@ -51,7 +64,7 @@ pub(super) fn read(
         }
     }
 
-    let source_ranges = service_field(service, "loadBalancerSourceRanges").ranges()?;
+    let source_ranges = admitted_ranges(service)?;
     for index in 0..compiler.out.entry_points.all.len() {
         let mut one = compiler.out.entry_points.all[index].clone();
         let name = one.name.clone();
@@ -70,8 +83,7 @@ pub(super) fn read(
             one.source_ranges = source_ranges.clone();
         } else if port.exists() && one.source_ranges.0.is_empty() {
             let own = additional_service(port, service).filter(|_| is_exposed(port) != Some(true));
-            one.source_ranges =
-                service_field(own.unwrap_or(service), "loadBalancerSourceRanges").ranges()?;
+            one.source_ranges = admitted_ranges(own.unwrap_or(service))?;
         }
         compiler.out.entry_points.all[index] = one;
     }

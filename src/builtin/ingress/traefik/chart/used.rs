@@ -31,6 +31,7 @@ const USED: &[(&[&str], &[&str])] = &[
             "enabled|loadbalancerip|loadbalancersourceranges|type",
             "spec enabled|loadbalancerip|loadbalancersourceranges|type",
             "annotations metallb.io/loadbalancerips|metallb.universe.tf/loadbalancerips",
+            "annotations service.beta.kubernetes.io/load-balancer-source-ranges",
         ],
     ),
     (

@@ -255,7 +255,7 @@ pub fn health_check_port(service: &Service) -> Option<u16> {
 
 fn is_left_to_others(metadata: &ObjectMeta) -> bool {
     let labels = metadata.labels.as_ref();
-    labels.is_some_and(|l| l.contains_key(LABEL_PROXY_NAME) || l.contains_key(LABEL_HEADLESS))
+    labels.is_some_and(|labels| labels.contains_key(LABEL_PROXY_NAME))
 }
 
 fn protocol_number(name: Option<&str>) -> Option<u8> {
@@ -374,7 +374,9 @@ pub fn endpoints(
     };
     let mut found: BTreeMap<(IpAddr, u16), Endpoint> = BTreeMap::new();
     let ours = |slice: &&Arc<EndpointSlice>| {
-        slice.address_type == address_type && !is_left_to_others(&slice.metadata)
+        let labels = slice.metadata.labels.as_ref();
+        let is_headless = labels.is_some_and(|labels| labels.contains_key(LABEL_HEADLESS));
+        slice.address_type == address_type && !is_headless && !is_left_to_others(&slice.metadata)
     };
     for slice in slices.iter().filter(ours) {
         let Some(number) = port_number(slice, port) else {
@@ -574,6 +576,8 @@ mod tests {
             assert_eq!(service_ports(&service(spec), Family::Ip), []);
         }
         let mut other = service(json!({"clusterIP": "10.43.0.9", "ports": ports}));
+        // This label counts only on slices.
+        other.metadata.labels = Some([(LABEL_HEADLESS.to_owned(), String::new())].into());
         assert_eq!(service_ports(&other, Family::Ip).len(), 1);
         let local = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": 30001});
         let mut balanced = service(local);

@@ -1,6 +1,9 @@
-//! Serves TCP node ports on 127.0.0.1, by relaying each connection to the same port at the node's address.
+//! Serves TCP node ports and load balancer ports on 127.0.0.1, by relaying each connection to the same port at the node's address.
 //!
 //! Rules cannot do this without `route_localnet`, which would open the host's loopback services to its neighbours.
+
+mod load_balancers;
+mod redirects;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -8,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::Lister;
 use sampan_netlink::nft::Family;
 use sampan_netlink::nft::build::TCP;
@@ -17,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::model;
+use crate::{Settings, model};
 
 /// Of all ports together. Each connection takes two of the process's file descriptors.
 const MAX_CONNECTIONS: usize = 1024;
@@ -27,7 +30,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(30));
 
 /// Opens and closes the ports as Services change. Dropping the future closes them all.
-pub(crate) async fn serve(services: Lister<Service>, node_ips: Vec<IpAddr>) -> Infallible {
+pub(crate) async fn serve(
+    services: Lister<Service>,
+    nodes: Lister<Node>,
+    settings: Settings,
+) -> Infallible {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    tokio::select! {
+        never = serve_node_ports(services.clone(), settings.node_ips, Arc::clone(&permits)) => never,
+        never = load_balancers::serve(services, nodes, settings.node_name, permits) => never,
+    }
+}
+
+async fn serve_node_ports(
+    services: Lister<Service>,
+    node_ips: Vec<IpAddr>,
+    permits: Arc<Semaphore>,
+) -> Infallible {
     let changed = Arc::new(Notify::new());
     let wake = Arc::clone(&changed);
     let own_ips = node_ips.clone();
@@ -38,7 +57,6 @@ pub(crate) async fn serve(services: Lister<Service>, node_ips: Vec<IpAddr>) -> I
         }
     });
 
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut listeners = JoinSet::new();
     let mut open = BTreeMap::<SocketAddr, AbortHandle>::new();
     loop {
@@ -80,27 +98,41 @@ fn targets(service: &Service, node_ips: &[IpAddr]) -> Vec<SocketAddr> {
 
 async fn listen(target: SocketAddr, permits: Arc<Semaphore>) {
     let listener = bind(target.port()).await;
+    accept(listener, target.port(), permits, move || {
+        std::future::ready(target)
+    })
+    .await;
+}
+
+/// Relays each connection for `port` to the address that `choose_target` returns.
+async fn accept<F>(
+    listener: TcpListener,
+    port: u16,
+    permits: Arc<Semaphore>,
+    choose_target: impl Fn() -> F,
+) where
+    F: Future<Output = SocketAddr> + Send + 'static,
+{
     let mut failures = 0;
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
                 failures = 0;
                 let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                    tracing::warn!(
-                        port = target.port(),
-                        "too many connections to node ports on localhost"
-                    );
+                    tracing::warn!(port, "too many connections to Services on localhost");
                     continue;
                 };
+                let target = choose_target();
                 task::spawn_plain(async move {
+                    let target = target.await;
                     if let Err(error) = relay(client, target).await {
-                        tracing::debug!(%target, %error, "cannot reach a node port for localhost");
+                        tracing::debug!(%target, %error, "cannot reach a Service for localhost");
                     }
                     drop(permit);
                 });
             }
             Err(error) => {
-                tracing::debug!(%target, %error, "cannot accept a connection on localhost");
+                tracing::debug!(port, %error, "cannot accept a connection on localhost");
                 tokio::time::sleep(RETRY.delay(failures)).await;
                 failures += 1;
             }

@@ -79,7 +79,7 @@ pub async fn run(
     record_tables(&settings, journal)?;
     let checks = health::serve_checks(health.clone(), shutdown.clone());
     task::spawn("health-check-ports", checks);
-    let localhost = loopback::serve(informers.lister(), settings.node_ips.clone());
+    let localhost = loopback::serve(informers.lister(), node.clone(), settings.clone());
     let (silent, silent_nodes) = watch::channel(BTreeSet::new());
     let prober = unreachable::Prober {
         own_node: settings.node_name.clone(),

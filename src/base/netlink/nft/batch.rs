@@ -25,6 +25,7 @@ const DEL_SET: u16 = 11;
 const NEW_ELEMENTS: u16 = 12;
 const DEL_ELEMENTS: u16 = 14;
 
+const TABLE_FLAG_OWNER: u32 = 0x2;
 const FLAG_ANONYMOUS: u32 = 0x1;
 const FLAG_CONSTANT: u32 = 0x2;
 const FLAG_MAP: u32 = 0x8;
@@ -44,6 +45,8 @@ pub(crate) fn message_type(number: u16) -> u16 {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
     AddTable,
+    /// Creates a table that only this connection can change, and that the kernel deletes when it closes. Needs Linux 5.12.
+    AddOwnedTable,
     DeleteTable,
     /// Creates the chain, or leaves an equal one as it is.
     AddChain {
@@ -90,6 +93,7 @@ impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AddTable => write!(f, "add table"),
+            Self::AddOwnedTable => write!(f, "add owned table"),
             Self::DeleteTable => write!(f, "delete table"),
             Self::AddChain { name, .. } => write!(f, "add chain {name}"),
             Self::FlushChain { name } => write!(f, "flush chain {name}"),
@@ -244,6 +248,10 @@ impl Encoder<'_> {
         let table = self.table.name.as_str();
         match command {
             Command::AddTable => self.message(index, NEW_TABLE, CREATE, |w| w.string(1, table)),
+            Command::AddOwnedTable => self.message(index, NEW_TABLE, CREATE, |w| {
+                w.string(1, table);
+                w.be32(2, TABLE_FLAG_OWNER);
+            }),
             Command::DeleteTable => self.message(index, DEL_TABLE, 0, |w| w.string(1, table)),
             Command::AddChain { name, base } => self.message(index, NEW_CHAIN, CREATE, |w| {
                 w.string(1, table);

@@ -9,7 +9,7 @@ use crate::support::cluster::IMAGE;
 use crate::support::load::Load;
 use crate::support::machine::Ended;
 use crate::support::process::Sampan;
-use crate::support::{eventually, long, output, run, tools};
+use crate::support::{attempt, eventually, long, output, run, tools};
 
 const NODES: [&str; 2] = ["10.98.0.1", "10.98.0.2"];
 /// A UDP load balancer on port 53, which leads to the first node's DNS server.
@@ -165,6 +165,13 @@ fn load_balancers_keep_the_client_address_and_name_conflicts(lan: &Lan, server: 
     });
     eventually("the other node forwards", || {
         lan.on_client("curl -fsS -m 5 http://10.98.0.1:8000/")
+    });
+    eventually("the load balancer answers at localhost", || {
+        attempt(
+            lan.machines[0]
+                .command("curl")
+                .args(["-fsS", "-m5", "http://127.0.0.1:8000/"]),
+        )
     });
     for event in [
         "TCP/22 of node a is used by the host's process busybox",

@@ -5,6 +5,7 @@
 //! eth0 10.42.0.5/32                       spXXXXXXXXXXXXX (no address)
 //!   169.254.1.1 permanent neighbour         10.42.0.5 permanent neighbour
 //!   default via 169.254.1.1                 10.42.0.5/32 dev spXXXXXXXXXXXXX src 10.42.0.1
+//!   10.42.0.0/24, 10.42.0.0/16 via 169.254.1.1
 //! ```
 //! Neighbour entries are permanent, so there is no ARP to answer or to spoof.
 
@@ -23,11 +24,16 @@ use crate::ipam::Allocation;
 use crate::names::{GATEWAY_MAC, gateway, is_host_link, pod_mac};
 use crate::settings::ROUTE_PROTOCOL;
 
+/// Neither family's default, so that a Pod can still add a route of its own to the same range.
+const POD_RANGE_METRIC: u32 = 100;
+
 /// The node's settings for pod links.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeLinkConfig {
     /// The node's addresses in its Pod CIDRs: the source of its own connections to pods.
     pub gateways: Vec<IpAddr>,
+    /// The Pod CIDRs of the node and of the cluster. A Pod's routes to them outrank a VPN's default route.
+    pub pod_ranges: Vec<IpNet>,
     pub mtu: Option<u32>,
     /// The addresses of the `kube-dns` Service.
     pub cluster_dns: Vec<IpAddr>,
@@ -205,7 +211,7 @@ fn create(
     })?;
     let near = host.link(&allocation.host_link)?;
     set_up_host(host, &near, allocation, node)?;
-    set_up_pod(namespace, allocation)?;
+    set_up_pod(namespace, allocation, node)?;
 
     let cluster_dns = node.cluster_dns.iter().find(|address| address.is_ipv4());
     if let (Some(_), Some(IpAddr::V4(cluster_dns))) = (&allocation.docker, cluster_dns) {
@@ -255,7 +261,11 @@ fn link_settings(link: &str, allocation: &Allocation) {
     }
 }
 
-fn set_up_pod(namespace: &Namespace, allocation: &Allocation) -> Result<(), Error> {
+fn set_up_pod(
+    namespace: &Namespace,
+    allocation: &Allocation,
+    node: &NodeLinkConfig,
+) -> Result<(), Error> {
     let mut pod = Connection::open_in(namespace)?;
     let loopback = pod.link("lo")?;
     pod.set_up(loopback.index)?;
@@ -273,8 +283,18 @@ fn set_up_pod(namespace: &Namespace, allocation: &Allocation) -> Result<(), Erro
             mac: GATEWAY_MAC,
         })?;
         pod.replace_route(&Route::to(IpNet::from(gateway)).on_link(far.index))?;
-        let default = Route::to(everything(address.is_ipv6()));
-        pod.replace_route(&default.via(gateway).on_link(far.index).onlink())?;
+        let through_node = |range| Route::to(range).via(gateway).on_link(far.index).onlink();
+        pod.replace_route(&through_node(everything(address.is_ipv6())))?;
+
+        // The Service range gets no route, which would take the Pod's DNS queries out of its VPN.
+        for range in &node.pod_ranges {
+            if range.addr().is_ipv6() == address.is_ipv6() {
+                pod.replace_route(&Route {
+                    metric: Some(POD_RANGE_METRIC),
+                    ..through_node(*range)
+                })?;
+            }
+        }
     }
     Ok(())
 }

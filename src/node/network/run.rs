@@ -435,6 +435,7 @@ async fn execute(
         let refused = links.apply(&plan)?;
         let side = NodeLinkConfig {
             gateways: plan.gateways.clone(),
+            pod_ranges: [&plan.pod_cidrs[..], &plan.cluster_cidrs].concat(),
             mtu: plan.paths.mtu,
             cluster_dns: settings.cluster_dns.clone(),
         };

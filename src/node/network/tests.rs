@@ -13,7 +13,7 @@ use sampan_client::testing::FakeServer;
 use sampan_host::Journal;
 use sampan_netlink::Namespace;
 use sampan_netlink::nft::{Batch, Command};
-use sampan_netlink::route::{Address, Connection};
+use sampan_netlink::route::{Address, Connection, Route};
 use sampan_util::Shutdown;
 use serde_json::{Value, json};
 
@@ -148,6 +148,36 @@ fn pods_reach_each_other_the_node_and_the_outside() {
         "masqueraded"
     );
     assert_eq!(lab.mtu(&a), 1450, "as on the node's own link");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_pod_with_a_vpn_answers_its_node_and_other_pods() {
+    let lab = Lab::new("vpn");
+    let vpn = Pod::new("vpn");
+    let client = Pod::new("client");
+    let target = format!("{}:8080", lab.add(&vpn));
+    let client_address = lab.add(&client);
+    lab::serve(&vpn.namespace, 8080);
+
+    let mut pod = Connection::open_in(&vpn.namespace).unwrap();
+    let routes = pod.routes().unwrap();
+    let ranges = routes.iter().filter(|route| route.gateway.is_some());
+    let mut ranges = Vec::from_iter(ranges.map(|route| route.destination.to_string()));
+    ranges.sort();
+    assert_eq!(ranges, ["0.0.0.0/0", "10.42.0.0/16", "10.42.0.0/24"]);
+
+    // The loopback link stands for the tunnel: no packet that takes it reaches the node.
+    let tunnel = pod.link("lo").unwrap().index;
+    for range in ["0.0.0.0/1", "128.0.0.0/1", "10.0.0.0/8"] {
+        let route = Route::to(range.parse().unwrap()).on_link(tunnel);
+        pod.replace_route(&route).unwrap();
+    }
+    assert_eq!(lab::connect(&lab.node, &target).unwrap(), "10.42.0.1");
+    assert_eq!(
+        lab::connect(&client.namespace, &target).unwrap(),
+        client_address
+    );
 }
 
 #[test]

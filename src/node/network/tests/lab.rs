@@ -125,6 +125,7 @@ impl Lab {
             assert_eq!(links.apply(&plan).unwrap(), []);
             let side = NodeLinkConfig {
                 gateways: plan.gateways.clone(),
+                pod_ranges: [&plan.pod_cidrs[..], &plan.cluster_cidrs].concat(),
                 mtu: plan.paths.mtu,
                 cluster_dns: plan.gateways.clone(),
             };

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
 use anyhow::Context as _;
-use sampan_client::Informers;
+use sampan_client::{Informers, Recorder};
 use sampan_cri::Runtime;
 use sampan_cri::runtime::v1::ListPodSandboxRequest;
 use sampan_network::apply::Links;
@@ -48,6 +48,8 @@ async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     if let Some(lookup) = node.former_addresses() {
         network.set_former_addresses(lookup);
     }
+    let kubelet = node.membership.kubelet.clone();
+    network.set_recorder(Recorder::new(kubelet, "network", &node.identity.name));
     let shared = node.network.set(network.clone());
     anyhow::ensure!(shared.is_ok(), "the pod network was started twice");
     let informers = Informers::new(context.client().await?, context.shutdown.clone());

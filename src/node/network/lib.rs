@@ -13,6 +13,7 @@
 
 pub mod apply;
 pub mod attach;
+mod bandwidth;
 mod claim;
 pub mod cni;
 pub mod condition;

@@ -142,6 +142,11 @@ impl Network {
         self.server.set_former_addresses(lookup);
     }
 
+    /// Sets where warnings about Pods go.
+    pub fn set_recorder(&self, recorder: sampan_client::Recorder) {
+        self.server.set_recorder(recorder);
+    }
+
     /// Returns the namespace and the Docker networks of the Pod that has this address, if it is on any.
     pub fn docker_pod(&self, address: std::net::IpAddr) -> Option<(String, Membership)> {
         self.server.docker_pod(address)

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use sampan_client::ObjectKey;
+use sampan_client::{ObjectKey, Recorder};
 use sampan_host::Journal;
 use sampan_netlink::conntrack::Conntrack;
 use sampan_netlink::nft::Family;
@@ -28,7 +28,7 @@ use crate::plan::NodePlan;
 use crate::policy::Enforcer;
 use crate::rules::{self, protocol_number};
 use crate::tables::Tables;
-use crate::{names, own};
+use crate::{bandwidth, names, own};
 
 /// A request is one line; a configuration is far smaller than this.
 const MAX_REQUEST_BYTES: u64 = 8 << 20;
@@ -49,6 +49,7 @@ struct Inner {
     policy: Option<Enforcer>,
     /// The namespace and the networks of each Pod on Docker networks. DNS reads it, and must not wait for `state`.
     docker_pods: Mutex<HashMap<IpAddr, (String, Membership)>>,
+    recorder: Mutex<Option<Recorder>>,
     state: Mutex<State>,
 }
 
@@ -73,6 +74,7 @@ impl Server {
             policy,
             families,
             docker_pods: Mutex::default(),
+            recorder: Mutex::default(),
             state: Mutex::new(State {
                 ipam,
                 former_addresses: Box::new(|_| FormerAddresses::default()),
@@ -90,6 +92,10 @@ impl Server {
 
     pub fn set_former_addresses(&self, lookup: FormerAddressLookup) {
         self.state().former_addresses = lookup;
+    }
+
+    pub fn set_recorder(&self, recorder: Recorder) {
+        *self.0.recorder.lock() = Some(recorder);
     }
 
     pub(crate) fn docker_pod(&self, address: IpAddr) -> Option<(String, Membership)> {
@@ -203,6 +209,11 @@ impl Server {
             // The runtime calls DEL too, but releasing the address must not depend on that.
             self.tear_down(&allocation)?;
             return Err(failure);
+        }
+        if let Some((pod, message)) = bandwidth::warning(request)
+            && let Some(recorder) = &*self.0.recorder.lock()
+        {
+            recorder.record(pod, true, bandwidth::REASON, message);
         }
         tracing::debug!(pod = %allocation.pod, sandbox = %attachment.sandbox,
                         addresses = ?allocation.addresses, "pod attached");

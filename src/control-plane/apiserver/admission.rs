@@ -22,6 +22,7 @@ mod device_access;
 pub mod event_rate_limit;
 pub mod expression;
 mod limit_ranger;
+mod local_path_class;
 pub mod matching;
 mod mutating_policy;
 mod mutating_webhook;
@@ -90,6 +91,7 @@ pub fn chain(parts: &PluginDependencies<'_>) -> Chain {
         Arc::new(version_skew::VersionSkew(parts.older_servers.clone())),
         Arc::new(node_ownership::NodeOwnership(core.clone())),
         Arc::new(replica_protection::ReplicaProtection(core.clone())),
+        Arc::new(local_path_class::LocalPathClass),
         Arc::new(node_taint::TaintNodesByCondition),
         Arc::new(pod_security::PodSecurity {
             core: core.clone(),

@@ -17,6 +17,9 @@ const DNS: &str = "{apiVersion: v1, kind: Service, metadata: {name: dns}, spec: 
     loadBalancerSourceRanges: [10.0.0.0/8]}}\n---\n\
     {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: dns, labels: {kubernetes.io/service-name: dns}}, \
     addressType: IPv4, ports: [{port: 10053, protocol: UDP}], endpoints: [{addresses: [10.42.0.1]}]}";
+/// The default class as a manifest for k3s has it.
+const K3S_CLASS: &str = "{apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: rancher.io/local-path, \
+    metadata: {name: local-path, annotations: {defaultVolumeType: local}}, volumeBindingMode: WaitForFirstConsumer}";
 
 #[test]
 fn volumes_load_balancers_and_ingresses_work_without_options() {
@@ -30,6 +33,7 @@ fn volumes_load_balancers_and_ingresses_work_without_options() {
 
     home::save_ca(&lan, &server);
     server.apply(DNS);
+    server.apply(K3S_CLASS);
     // The volume goes to the agent, whose components have the fewest permissions.
     run(&mut server.kubectl("cordon a"));
     server.apply(include_str!("../../../../docs/tour.yaml"));

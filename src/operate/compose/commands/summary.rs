@@ -10,7 +10,7 @@ use sampan_volumes_backup_repository::config::Config;
 use serde_json::Value;
 
 use super::Session;
-use super::api::{has_finished, workload_of};
+use super::api::{has_finished, has_pool_address, workload_of};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::files::SavedFiles;
@@ -127,10 +127,11 @@ impl Session {
         let mut lines = Vec::from_iter(workload.urls.iter().map(|url| format!("{name}: {url}")));
         for port in &workload.ports {
             let (addresses, remark) = match &port.load_balancer {
-                Some(service) => (
-                    self.wait_for_addresses(service).await?,
-                    localhost_remark(workload, port).to_owned(),
-                ),
+                Some(name) => {
+                    let service = self.wait_for_addresses(name).await?;
+                    let remark = localhost_remark(workload, port, &service);
+                    (external_addresses(&service), remark.to_owned())
+                }
                 None => (
                     Vec::from_iter(port.address.or(pod.text("status.hostIP").parse().ok())),
                     format!(" on node {}", pod.text("spec.nodeName")),
@@ -150,14 +151,14 @@ impl Session {
         Ok(lines)
     }
 
-    async fn wait_for_addresses(&self, service: &str) -> Result<Vec<IpAddr>> {
+    /// Returns the Service once it has an external address.
+    async fn wait_for_addresses(&self, service: &str) -> Result<Value> {
         let began = Instant::now();
         let mut waiter = self.waiter("Service", service)?;
         while began.elapsed() < ADDRESS_TIMEOUT {
-            let addresses =
-                external_addresses(&self.get("Service", service).await?.unwrap_or_default());
-            if !addresses.is_empty() {
-                return Ok(addresses);
+            let found = self.get("Service", service).await?.unwrap_or_default();
+            if !external_addresses(&found).is_empty() {
+                return Ok(found);
             }
             waiter.wait().await;
         }
@@ -166,14 +167,15 @@ impl Session {
     }
 }
 
-/// A load balancer's port is not on the loopback, unless a `hostPort` has it too.
-fn localhost_remark(workload: &Workload, port: &PublishedPort) -> &'static str {
+/// A load balancer's port is on the loopback if it is a TCP port at the nodes' addresses, or a `hostPort` has it too.
+fn localhost_remark(workload: &Workload, port: &PublishedPort, service: &Value) -> &'static str {
+    let is_relayed = port.protocol == "TCP" && !has_pool_address(service);
     let is_on_host = |other: &PublishedPort| {
         other.load_balancer.is_none()
             && other.published == port.published
             && other.protocol == port.protocol
     };
-    if workload.ports.iter().any(is_on_host) {
+    if is_relayed || workload.ports.iter().any(is_on_host) {
         ""
     } else {
         "; unlike under Docker, not on localhost"

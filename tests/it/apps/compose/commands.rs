@@ -75,10 +75,8 @@ fn run_works_before_the_first_up(project: &Project) {
 fn a_route_waits_for_its_own_flag(project: &Project) {
     let request = format!("--connect-to ::{}: http://web.test", project.node.address);
     let report = project.sampan("compose up --yes --no-docker-check --host db=db.test");
-    assert_has(
-        &report,
-        &["web.test. They are NOT served", "not on localhost"],
-    );
+    assert_has(&report, &["web.test. They are NOT served", ":81 (TCP)"]);
+    assert!(!report.contains("not on localhost"), "{report}");
     wait_for_response(&project.laptop, &request, " 404");
 
     project.sampan("compose up --no-docker-check --confirm-routes");

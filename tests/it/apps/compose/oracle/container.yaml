@@ -74,8 +74,8 @@ steps:
       - [get 127.0.0.1:8101; get $NODE:8101, probeprobe]
       - [get 127.0.0.1:8102; try $NODE:8102, web unreachable]
       - [get $NODE:81, probe]
-      - [try 127.0.0.1:81, probe, {sampan: unreachable, row: "a published port on `[::1]`, or one of `SERVICE--ports` on `localhost`"}]
-      - ['try "[::1]:8101"', probe, {sampan: unreachable, row: "a published port on `[::1]`, or one of `SERVICE--ports` on `localhost`"}]
+      - [get 127.0.0.1:81, probe]
+      - ['try "[::1]:8101"', probe, {sampan: unreachable, row: "a published port on `[::1]`; one of `SERVICE--ports` on `localhost`, if it is UDP or has a pool address"}]
       - ['stat -c %u:%g data/new', "33:33"]
 
   - in: lan

@@ -122,7 +122,7 @@ pub static SCHEDULER: &[Rule] = &[
 
 #[rustfmt::skip]
 pub static KUBE_PROXY: &[Rule] = &[
-    any("conntrack-*", Ignored("conntrack limits are left as the host sets them")),
+    any("conntrack-*", Ignored("the node always sets kube-proxy's default conntrack values")),
     FEATURE_GATES,
     any("iptables-*", NFTABLES),
     any("ipvs-*", NFTABLES),

@@ -399,6 +399,12 @@ async fn the_helmchartconfig_of_k3s_is_carried_out_or_closes_the_routes() {
             " 403 ",
             "",
         ),
+        (
+            "service: {annotations: {service.beta.kubernetes.io/load-balancer-source-ranges: '10.0.0.0/8, fd00::/8'}}",
+            " 403 ",
+            " 403 ",
+            "",
+        ),
         ("ports: {web: null}", " 503 ", "<web>", "ports.web: null"),
         (
             "service: {type: ClusterIP}",

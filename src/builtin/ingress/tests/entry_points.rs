@@ -219,17 +219,6 @@ async fn a_port_that_the_settings_move_keeps_the_charts_source_ranges() {
 }
 
 #[tokio::test]
-async fn the_source_range_annotation_of_the_charts_service_is_enforced() {
-    let (proxy, problems) = Cluster::with(&["web"]).await.serve(&[
-        chart("{service: {annotations: {service.beta.kubernetes.io/load-balancer-source-ranges: '10.0.0.0/8, fd00::/8'}}}"),
-        ingress_route("web", "entryPoints: [web]"),
-    ]);
-    check_problems(&problems, &[]);
-    let response = get(&proxy, Listener::tcp(80, false), "web.test", "/").await;
-    check("annotated", &response, " 403 ");
-}
-
-#[tokio::test]
 async fn the_annotation_makes_a_route_of_a_public_class_private() {
     let route = ingress("a", &[("entry-points", "web")], &["a.test Prefix / web"]);
     let (proxy, problems) = Cluster::with(&["web"])

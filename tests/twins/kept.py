@@ -11,6 +11,12 @@ DELIBERATE = {
         r"\w+ Pod/[^:]+: status.conditions.Ready=False( NodeNotReady)?$",
     "While Pods hold up a Namespace's deletion, upstream reports that nothing remains":
         r"\w+ Namespace/\S+: status.conditions.Namespace(Content|Finalizers)Remaining=",
+    "A Job without labels does not get those of its selector":
+        r"upstream Job/[^:]+: metadata.labels.(batch.kubernetes.io/)?(job-name|controller-uid)=",
+    "A budget that cannot be calculated still updates observedGeneration":
+        r"Sampan PodDisruptionBudget/\S+: status.isCurrent=True|upstream PodDisruptionBudget/\S+: status.isCurrent=",
+    "A NoExecute taint leaves a terminating Pod alone":
+        r"upstream Pod/[^:]+ terminating: status.conditions.DisruptionTarget=True DeletionByTaintManager",
     "A container always shows its last run, which upstream often forgets":
         r"Sampan Container/\S+: lastState=",
     "fsGroup leaves the read-only top directory of these volumes alone, and anyone may enter it":

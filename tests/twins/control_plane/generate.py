@@ -1,8 +1,12 @@
-"""Draws a scenario: a few objects, owner references among them, and then events in any order."""
+"""Draws a scenario: a few objects, owner references among them, and then events in any order.
+
+A deliberate difference after which the two sides would part for good cannot be a line of kept.py. The generator
+avoids those, and says so with "Kept". docs/reference/controller-manager.md lists them.
+"""
 import dataclasses
 from random import Random
 
-from client import Json
+from client import CLUSTER_SCOPED, Json
 from control_plane import objects
 from control_plane.objects import FINALIZER, NODES, TAINT
 from kubelets import BROKEN_TAG
@@ -30,7 +34,7 @@ def generate(seed: int) -> Scenario:
     # These take a minute to show, so they come last, where all scenarios wait together.
     if rng.random() < 0.3:
         steps.append(rng.choice([
-            Step("power-off", "Node", rng.choice(NODES)),
+            Step("delete" if history.has_ended_pod() else "power-off", "Node", rng.choice(NODES)),
             Step("delete", "Node", rng.choice(NODES)),
             Step("delete", "Namespace", NAMESPACE),
         ]))
@@ -77,10 +81,15 @@ def draw_owners(rng: Random, created: list[Step]) -> list[Step]:
 
     steps = [candidates[-1]]
     rng.shuffle(candidates)
+    has_namespaced_owner: dict[str, bool] = {}
     for _ in range(rng.randint(1, 3)):
         owner, dependent = (candidates[index] for index in sorted(rng.sample(range(len(candidates)), 2)))
         reference = {"kind": owner.kind, "name": owner.name, **some(rng, 0.5, blockOwnerDeletion=True)}
-        steps.append(Step("own", dependent.kind, dependent.name, reference, settles=False))
+        # Kept: what becomes of a cluster-scoped object's references when its owners have both scopes.
+        is_namespaced = owner.kind not in CLUSTER_SCOPED
+        is_mixed = has_namespaced_owner.setdefault(dependent.name, is_namespaced) != is_namespaced
+        if not (is_mixed and dependent.kind in CLUSTER_SCOPED):
+            steps.append(Step("own", dependent.kind, dependent.name, reference, settles=False))
     return steps
 
 
@@ -93,13 +102,26 @@ class History:
         self.workloads = [step for step in created if step.kind in KIND_WEIGHTS]
         # Steps that undo or follow up an earlier one.
         self.sequels: list[Step] = []
+        self.events: list[Step] = []
         self.days_ago = 20
 
     def draw_event(self) -> Step:
         if self.sequels and self.rng.random() < 0.4:
-            return self.sequels.pop(self.rng.randrange(len(self.sequels)))
-        draws = [self.edit_workload, self.disturb_pod, self.disturb_node, self.delete, self.edit_other]
-        return self.rng.choices(draws, [8, 5, 2, 3, 2])[0]()
+            event = self.sequels.pop(self.rng.randrange(len(self.sequels)))
+        else:
+            draws = [self.edit_workload, self.disturb_pod, self.disturb_node, self.delete, self.edit_other]
+            event = self.rng.choices(draws, [8, 5, 2, 3, 2])[0]()
+        self.events.append(event)
+        return event
+
+    def has_ended_pod(self) -> bool:
+        """Kept: a NoExecute taint leaves a finished Pod alone."""
+        return any(event.verb == "end" for event in self.events)
+
+    def are_pods_ready(self) -> bool:
+        """Kept: a StatefulSet's retention policy also reaches the claims of a Pod that is not ready."""
+        has_shared_claim = any(step.kind == "PersistentVolumeClaim" for step in self.created)
+        return not has_shared_claim and all(event.verb in ("scale", "delete-pod", "evict") for event in self.events)
 
     def patch(self, target: Step, patch: Json, undo: Json | None = None) -> Step:
         if undo:
@@ -128,8 +150,8 @@ class History:
         if choice < 0.4 and target.kind == "StatefulSet":
             strategy = {"type": "RollingUpdate", "rollingUpdate": {"partition": rng.randint(0, 2)}}
             retention = {rng.choice(["whenDeleted", "whenScaled"]): rng.choice(["Retain", "Delete"])}
-            edits: list[Json] = [{"updateStrategy": strategy}, {"persistentVolumeClaimRetentionPolicy": retention},
-                                 {"ordinals": {"start": rng.randint(0, 3)}}]
+            edits: list[Json] = [{"updateStrategy": strategy}, {"ordinals": {"start": rng.randint(0, 3)}}]
+            edits += [{"persistentVolumeClaimRetentionPolicy": retention}] * 3 if self.are_pods_ready() else []
             return self.patch(target, {"spec": rng.choice(edits)})
         if choice < 0.5:
             return self.patch(target, {"metadata": {"annotations": {"note": str(rng.randrange(9))}}})
@@ -156,7 +178,8 @@ class History:
 
     def disturb_node(self) -> Step:
         node = Step("create", "Node", self.rng.choice(NODES))
-        choice = self.rng.choice(["cordon", "NoSchedule", "NoExecute", "not-ready"])
+        evicting = [] if self.has_ended_pod() else ["NoExecute", "not-ready"]
+        choice = self.rng.choice(["cordon", "NoSchedule", *evicting])
         if choice == "cordon":
             return self.patch(node, {"spec": {"unschedulable": True}}, {"spec": {"unschedulable": False}})
         if choice == "not-ready":
@@ -167,8 +190,10 @@ class History:
 
     def delete(self) -> Step:
         target = self.rng.choice(self.created)
-        self.sequels.append(dataclasses.replace(target, settles=True))
         policy = self.rng.choice(["Background", "Foreground", "Orphan", None])
+        # A new StatefulSet could adopt Pods that are not ready; see `are_pods_ready`.
+        if policy != "Orphan" or "volumeClaimTemplates" not in target.arguments.get("spec", {}):
+            self.sequels.append(dataclasses.replace(target, settles=True))
         return Step("delete", target.kind, target.name, {"propagationPolicy": policy} if policy else {})
 
     def edit_other(self) -> Step:

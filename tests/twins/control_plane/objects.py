@@ -48,7 +48,7 @@ def template(rng: Random, name: str, claims: list[str]) -> Json:
     if rng.random() < 0.4:
         key = rng.choice([TAINT, "node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"])
         # Without a NoSchedule taint beside it, an evicted Pod would return to its node again and again.
-        limit = some(rng, 0.6, tolerationSeconds=3600 if key == TAINT else 0)
+        limit = some(rng, 0.6, tolerationSeconds=86400 if key == TAINT else 0)
         spec["tolerations"] = [{"key": key, "operator": "Exists", "effect": "NoExecute", **limit}]
     if claims and rng.random() < 0.6:
         spec["volumes"] = [{"name": "shared", "persistentVolumeClaim": {"claimName": rng.choice(claims)}}]
@@ -64,7 +64,7 @@ def deployment(rng: Random, name: str, pod: Json) -> Json:
     rolling = {"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}
     strategy = rng.choice([{"type": "Recreate"}, rolling, rolling])
     options = some(rng, 0.5, strategy=strategy, revisionHistoryLimit=rng.randint(0, 2), minReadySeconds=5)
-    return {**replicated(rng, name, pod), **options}
+    return {**replicated(rng, name, pod), "progressDeadlineSeconds": 86400, **options}
 
 
 def stateful_set(rng: Random, name: str, pod: Json) -> Json:

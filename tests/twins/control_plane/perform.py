@@ -8,7 +8,7 @@ from control_plane.actions import Actor
 from control_plane.mirror import Mirror
 from control_plane.provisioner import Provisioner
 from control_plane.servers import SampanServer, UpstreamServer
-from kubelets import Kubelets
+from kubelets import Kubelets, has_ended, timestamp
 from machines import Machine, until
 from quiet import UNSETTLED, Settling
 from scenario import Facts, Round, Scenario, Trace, namespace_of, rounds
@@ -17,6 +17,8 @@ from scenario import Facts, Round, Scenario, Trace, namespace_of, rounds
 QUIET_SECONDS = 2
 # Longer than a silent node's grace period, and than the quarantine of a deleted node's Pods.
 SETTLE_TIMEOUT_SECONDS = 80
+# Controllers wait before they replace a Pod that has ended this young.
+YOUNG_POD_SECONDS = 10
 POLL_SECONDS = 0.25
 MAX_ROUNDS = 14
 
@@ -108,7 +110,11 @@ def awaits_timer(items: list[Json], kubelets: Kubelets) -> bool:
         if (name not in kubelets.alive and ready != "Unknown") or is_tainted == (ready == "True"):
             return True
 
-    orphans = [item for item in items if item["kind"] == "Pod" and item["spec"].get("nodeName") not in (None, *nodes)]
+    pods = [item for item in items if item["kind"] == "Pod"]
+    if any(has_ended(pod) and pod["metadata"]["creationTimestamp"] > timestamp(YOUNG_POD_SECONDS) for pod in pods):
+        return True
+
+    orphans = [pod for pod in pods if pod["spec"].get("nodeName") not in (None, *nodes)]
     if any(pod["metadata"].get("deletionGracePeriodSeconds") != 0 for pod in orphans):
         return True
     # The namespace controller waits five seconds, and reports what is left after its first pass.

@@ -5,11 +5,14 @@ from machines import Sampan, UpstreamOnEtcd
 
 # Off in the version that the twin runs, and on in ours.
 GATES = "--feature-gates=DeploymentReplicaSetTerminatingReplicas=true,PodTopologyLabelsAdmission=true"
+# A batch may last longer than the default five minutes, which would then end at a different step on each side.
+TOLERATIONS = [f"default-{state}-toleration-seconds=86400" for state in ("not-ready", "unreachable")]
 
 
 class SampanServer(Sampan):
     options = ("--disable-agent --node-failover=upstream --disable=local-storage,servicelb,ingress "
-               "--kube-controller-manager-arg=terminated-pod-gc-threshold=0")
+               "--kube-controller-manager-arg=terminated-pod-gc-threshold=0 "
+               + " ".join(f"--kube-apiserver-arg={argument}" for argument in TOLERATIONS))
 
     def restart(self) -> None:
         self.kill(Path(str(self.executable)).name)
@@ -21,7 +24,7 @@ class UpstreamServer(UpstreamOnEtcd):
 
     arguments = {
         "etcd": "--unsafe-no-fsync",
-        "kube-apiserver": f"{GATES} --enable-priority-and-fairness=false",
+        "kube-apiserver": f"{GATES} --enable-priority-and-fairness=false --{' --'.join(TOLERATIONS)}",
         "kube-controller-manager": f"{GATES} --kube-api-qps=5000 --kube-api-burst=5000 --node-monitor-period=1s "
                                    "--pvclaimbinder-sync-period=1s",
         "kube-scheduler": "--kube-api-qps=5000 --kube-api-burst=5000",

@@ -502,7 +502,11 @@ fn is_marked_outside(object: &Value, app: &App) -> bool {
     own.kind == app.kind
         && own.name == app.name
         && match app.kind {
-            AppKind::ComposeProject => object.namespace().is_empty(),
+            // Anyone who may write a PersistentVolume can copy a label, and its claim may be another project's.
+            AppKind::ComposeProject => {
+                let claimed_in = object.text("spec.claimRef.namespace");
+                object.namespace().is_empty() && ["", &app.namespace].contains(&claimed_in)
+            }
             AppKind::Instance => text(object, RELEASE_NAMESPACE) == app.namespace,
             AppKind::Workload => false,
         }

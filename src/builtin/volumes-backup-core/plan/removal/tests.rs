@@ -313,3 +313,25 @@ fn a_service_that_another_app_names_as_a_host_stays() {
         );
     }
 }
+
+#[test]
+fn a_label_does_not_make_the_volume_of_another_namespace_a_projects_own() {
+    let of_project = |mut object: Value| {
+        object["metadata"]["labels"][keys::COMPOSE_PROJECT] = "home".into();
+        object
+    };
+    let directory = |name: &str, namespace: &str| {
+        let claim = json!({"namespace": namespace, "name": name});
+        let spec = json!({"persistentVolumeReclaimPolicy": "Retain", "hostPath": {"path": "/v"}, "claimRef": claim});
+        of_project(object(VOLUME, name, spec))
+    };
+    let objects = [
+        of_project(deployment("web", json!([]))),
+        directory("own", "home"),
+        directory("other", "shop"),
+    ];
+    assert_eq!(
+        deleted(&plan(&objects, "home").unwrap()),
+        "Deployment web, PersistentVolume own"
+    );
+}

@@ -580,7 +580,7 @@ impl Operator {
             .await?
             .filter(|volume| volume.is_static || (volume.replicated().is_some() && path.is_none()));
         Ok(RestoredVolume {
-            claim: format!("{}/{}", destination.namespace, destination.claim),
+            claim: destination.claim_name(),
             node: node.to_owned(),
             path: known
                 .map(|volume| volume.path)

@@ -126,10 +126,10 @@ impl Snapshot {
         })
     }
 
-    /// The record that the volume of this name gets with its data. The copies of another volume are of no use to that.
-    pub fn record_for(&self, volume: &str) -> Option<ImageRecord> {
+    /// The record that a claim, given as `NAMESPACE/NAME`, gets with its data. The copies of another claim are of no use to that.
+    pub fn record_for(&self, claim: &str) -> Option<ImageRecord> {
         let mut record = ImageRecord::unpack(&self.packed_record)?;
-        if volume != self.volume {
+        if claim != self.host {
             record.updates.clear();
             return Some(record);
         }

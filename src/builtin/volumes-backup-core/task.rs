@@ -43,6 +43,13 @@ pub struct Destination {
     pub keeps_path: bool,
 }
 
+impl Destination {
+    /// The name of its claim, as `NAMESPACE/CLAIM`.
+    pub fn claim_name(&self) -> String {
+        format!("{}/{}", self.namespace, self.claim)
+    }
+}
+
 /// A volume that is about to move to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -41,7 +41,7 @@ impl TaskRun<'_> {
         }
 
         if let Some(restored) = outcome.captured.first() {
-            let record = restored.snapshot.record_for(name);
+            let record = restored.snapshot.record_for(&volume.claim_name());
             self.guard()
                 .exchange_record(
                     &volume.claim,
@@ -209,7 +209,7 @@ fn recover(
         agent_dir,
         &volume.claim,
         &volume.path,
-        snapshot.record_for(&volume.name),
+        snapshot.record_for(&volume.claim_name()),
         None,
     )?;
     directory.install(&snapshot.id, &volume.node)?;

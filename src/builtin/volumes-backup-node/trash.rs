@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use sampan_client::ObjectKey;
-use sampan_volumes::local_storage::directory::belongs_to;
 use sampan_volumes::local_storage::trash::{Trash, TrashedVolume};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::task::{Destination, Outcome};
@@ -85,7 +84,7 @@ impl TaskRun<'_> {
         let agent_dir = self.worker.settings.agent_dir();
         let installed = blocking(move || {
             let entry = trash.get(&trashed)?;
-            let record = record_of(&agent_dir, &entry, &destination.volume);
+            let record = record_of(&agent_dir, &entry, &destination.claim_name());
             if is_new {
                 // On the disk that has the data.
                 path = entry
@@ -112,8 +111,8 @@ impl TaskRun<'_> {
     }
 }
 
-/// The record that `volume` gets with the data of this entry, if that has one. Blocking.
-fn record_of(agent_dir: &Path, entry: &TrashedVolume, volume: &str) -> Option<ImageRecord> {
+/// The record that `claim` gets with the data of this entry, if that has one. Blocking.
+fn record_of(agent_dir: &Path, entry: &TrashedVolume, claim: &str) -> Option<ImageRecord> {
     let (namespace, name) = entry.claim.split_once('/')?;
     let path = entry.unclaimed_path.as_ref().unwrap_or(&entry.origin);
     let mut record = record_file::edit(
@@ -123,8 +122,8 @@ fn record_of(agent_dir: &Path, entry: &TrashedVolume, volume: &str) -> Option<Im
         |record| record.clone(),
     )
     .ok()?;
-    // Its copies are found by the name of their volume.
-    if !belongs_to(&entry.origin, volume) {
+    // Its copies are found by the name of their claim.
+    if entry.claim != claim {
         record.updates.clear();
     }
     (!record.images.is_empty()).then_some(record)

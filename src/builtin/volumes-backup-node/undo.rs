@@ -124,12 +124,12 @@ impl TaskRun<'_> {
             None => Reserve::of(&self.worker.settings),
         };
 
+        // The claim has had another volume if its app was removed and has come back.
+        let claim = volume.claim_name();
         let lock = lock_namespace(&destination.namespace).await;
         let mut copies = self.worker.local_copies().await?;
         copies.retain(|copy| {
-            copy.snapshot.run == id
-                && copy.snapshot.volume == volume.name
-                && copy.snapshot.is_complete()
+            copy.snapshot.run == id && copy.snapshot.host == claim && copy.snapshot.is_complete()
         });
         if let Some(data) =
             blocking(move || Ok(copies.iter().find_map(|copy| copy.data().ok()))).await?
@@ -145,7 +145,7 @@ impl TaskRun<'_> {
         blocking(move || {
             let listing = restic.list()?;
             let mut all = listing.before_updates.iter();
-            let found = all.rfind(|snapshot| snapshot.run == id && snapshot.volume == volume.name);
+            let found = all.rfind(|snapshot| snapshot.run == id && snapshot.host == claim);
             let snapshot = found.context(
                 "the snapshot from before the update has expired, or was never uploaded",
             )?;

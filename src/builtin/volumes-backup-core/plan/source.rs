@@ -102,7 +102,7 @@ impl Source {
                 path: path.clone(),
             },
             Self::Snapshot(snapshot, _) => Action::Install {
-                record: snapshot.record_for(&destination.volume).map(Box::new),
+                record: snapshot.record_for(&destination.claim_name()).map(Box::new),
                 destination,
                 snapshot_id: snapshot.id.clone(),
                 position: Some(snapshot.directory_position()),

@@ -34,6 +34,8 @@ pub(super) struct Jobs {
     address: Option<String>,
     running: Option<Job<()>>,
     has_run: bool,
+    /// The last request for a backup of the cluster that has had an attempt.
+    attempted_request: String,
     /// When the last job ended, if it could not write its status, and so still looks due.
     unrecorded_at: Option<Instant>,
 }
@@ -56,6 +58,7 @@ impl Jobs {
             address: None,
             running: None,
             has_run: false,
+            attempted_request: String::new(),
             unrecorded_at: None,
         }
     }
@@ -113,6 +116,9 @@ impl Jobs {
         let request = config.text(BACKUP_REQUEST).to_owned();
         let schedule = server.settings().backups.schedule.clone();
         self.has_run = true;
+        if job == ClusterJob::Backup {
+            self.attempted_request.clone_from(&request);
+        }
         self.running = Some(Job::spawn(api.waker(), |control| async move {
             let result = execute(job, &client, server, policy, control.clone()).await;
             match &result {
@@ -166,6 +172,13 @@ impl Jobs {
                     && (status.last_attempt.is_none()
                         || config.text(BACKUP_REQUEST) != config.text(SERVED_REQUEST)
                         || config.text(VOLUMES) != digest(volumes)) =>
+            {
+                return Some(now);
+            }
+            // A command waits for its request, which therefore gets one attempt before the next retry is due.
+            ClusterJob::Backup
+                if ![config.text(SERVED_REQUEST), &self.attempted_request]
+                    .contains(&config.text(BACKUP_REQUEST)) =>
             {
                 return Some(now);
             }

@@ -58,9 +58,11 @@ impl Operator {
 
     /// The leader takes the backup, since this command may run on another machine.
     pub(crate) async fn back_up_cluster(&self) -> Result<(), BackupError> {
-        if Config::load(&self.client).await?.policy().is_none() {
+        let before = Config::load(&self.client).await?;
+        if before.policy().is_none() {
             return Ok(());
         }
+        let earlier = before.status(ClusterJob::Backup);
         Config::request_backup(&self.client).await?;
 
         let began = Instant::now();
@@ -71,7 +73,11 @@ impl Operator {
             if config.text(SERVED_REQUEST) == config.text(BACKUP_REQUEST) {
                 return Ok(());
             }
-            if let Some(error) = config.status(ClusterJob::Backup).error {
+            // The cause of an earlier failure may be gone.
+            let status = config.status(ClusterJob::Backup);
+            if status != earlier
+                && let Some(error) = status.error
+            {
                 return Err(BackupError::Failed(error));
             }
             changes.wait().await;

@@ -22,6 +22,7 @@ mod restart;
 mod restore;
 mod retry;
 pub mod stale;
+mod start;
 mod trash;
 pub mod trial;
 mod unclaimed;

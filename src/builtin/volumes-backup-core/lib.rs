@@ -99,6 +99,12 @@ impl Volume {
         replicated::name_in(&self.object)
     }
 
+    /// Whether `compose up` has made it for a bind mount. Its name then stands for its path, whatever its UID is.
+    pub fn is_bind_mount(&self) -> bool {
+        let mut labels = self.object.metadata.labels.iter();
+        self.is_static && labels.any(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
+    }
+
     /// The UID of its first PersistentVolume. The snapshots of a static volume have it, since its name may be used again.
     pub fn original_uid(&self) -> &str {
         let metadata = &self.object.metadata;

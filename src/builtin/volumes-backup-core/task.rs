@@ -187,6 +187,12 @@ pub enum Action {
     Compare {
         volumes: Vec<String>,
     },
+    /// Like `Compare`, before an app starts on these static volumes. One that is empty or outdated is recorded as behind.
+    CheckStart {
+        volumes: Vec<String>,
+        /// Those whose claims are new. The others are compared only if they are empty, which spares most starts a listing.
+        new: Vec<String>,
+    },
     /// Downloads a snapshot next to the volume's directory.
     Fetch {
         destination: Destination,
@@ -311,7 +317,7 @@ impl Action {
         match self {
             Self::Ping | Self::Probe | Self::ListEnded { .. } => "testing the repository",
             Self::Backup { .. } => "starting the backup",
-            Self::Compare { .. } => "listing the snapshots",
+            Self::Compare { .. } | Self::CheckStart { .. } => "listing the snapshots",
             Self::Fetch { .. } | Self::FetchPart { .. } | Self::Recover { .. } => {
                 "starting the download"
             }
@@ -329,11 +335,12 @@ impl Action {
         }
     }
 
-    /// Whether it only reads, and so runs beside the node's other tasks. Without paths, `FindOverlaps` waits for those on purpose.
+    /// Whether it changes no data, and so runs beside the node's other tasks. Without paths, `FindOverlaps` waits for those on purpose.
     pub fn is_query(&self) -> bool {
         match self {
             Self::FindOverlaps { paths, .. } => !paths.is_empty(),
             Self::CheckTrashSpace { .. }
+            | Self::CheckStart { .. }
             | Self::ListUpdates { .. }
             | Self::CompareFiles { .. }
             | Self::CheckArrival { .. } => true,
@@ -359,6 +366,7 @@ impl Action {
             Self::Ping
             | Self::Probe
             | Self::Compare { .. }
+            | Self::CheckStart { .. }
             | Self::ListEnded { .. }
             | Self::ListTrash { .. }
             | Self::CheckTrashSpace { .. }
@@ -410,7 +418,7 @@ pub struct Outcome {
     pub finished: Timestamp,
     pub error: Option<String>,
     pub captured: Vec<Captured>,
-    /// By the names of the volumes that [`Action::Compare`] or [`Action::Recover`] has found to be behind.
+    /// By the names of the volumes that [`Action::Compare`], [`Action::CheckStart`] or [`Action::Recover`] has found to be behind.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub newer_snapshots: BTreeMap<String, NewerSnapshot>,
     /// The volume's directory.

@@ -24,6 +24,7 @@ mod recover_static;
 mod restore;
 mod retire;
 mod stage;
+mod start;
 mod static_volume;
 mod trash;
 mod undo;
@@ -180,6 +181,7 @@ impl TaskRun<'_> {
                     .await
             }
             Action::Compare { volumes } => self.compare(&volumes).await,
+            Action::CheckStart { volumes, new } => self.check_start(&volumes, &new).await,
             Action::Fetch {
                 destination,
                 snapshot,

@@ -23,6 +23,7 @@ mod images;
 mod isolation;
 mod lifecycle;
 mod logs;
+mod newer_data;
 mod originals;
 mod ports;
 mod ps;

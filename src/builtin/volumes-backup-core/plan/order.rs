@@ -102,8 +102,9 @@ impl Copies {
         // The owner may use a static volume's name again for other data.
         let uid = volume.original_uid();
         let mut own = self.clone();
-        own.snapshots
-            .retain(|snapshot| snapshot.static_uid.is_empty() || snapshot.static_uid == uid);
+        own.snapshots.retain(|snapshot| {
+            volume.is_bind_mount() || snapshot.static_uid.is_empty() || snapshot.static_uid == uid
+        });
 
         let directory = DataCopy::InUse(volume, position);
         let point = own.place(directory);
@@ -132,6 +133,22 @@ impl Copies {
             let listed = own.run_of(&volume.name, run).map(NewerSnapshot::from);
             listed.unwrap_or_else(|| NewerSnapshot::unlisted(run))
         })
+    }
+
+    /// The snapshot whose data an app would lack if it started on the volume's directory now.
+    pub fn missed_by_start(
+        &self,
+        volume: &Volume,
+        position: Option<&DirectoryPosition>,
+        is_empty: bool,
+    ) -> Option<NewerSnapshot> {
+        let last = self.last_of(&volume.name);
+        // An empty directory has missed nothing if the data was empty too.
+        if is_empty && last.is_some_and(|last| last.bytes == 0 && last.behind.is_empty()) {
+            return None;
+        }
+        let wiped = last.filter(|_| is_empty).map(NewerSnapshot::from);
+        self.newer_than(volume, position).or(wiped)
     }
 
     /// The last snapshot of the same volume that is proven newer than this one, or else this one.

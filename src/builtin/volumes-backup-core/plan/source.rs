@@ -329,7 +329,7 @@ impl Copies {
         let mut snapshots = self.snapshots.iter().filter(|one| one.host == host);
         for one in snapshots.clone().filter(|one| one.is_complete()) {
             by_volume.insert(
-                &one.volume,
+                (&one.volume, one.static_uid.as_str()),
                 format!(
                     "({} KiB, taken {:.0}); to use that instead, add --snapshot {}",
                     one.allocated_bytes.div_ceil(1024),
@@ -340,20 +340,20 @@ impl Copies {
         }
         for one in self.trash.iter().filter(|one| one.claim == host) {
             by_volume.insert(
-                &one.volume,
+                (&one.volume, ""),
                 format!(
                     "(in the trash since {:.0}); to use that instead, add --from-trash {}",
                     one.deleted, one.volume
                 ),
             );
         }
-        if let Some(
-            Source::Snapshot(Snapshot { volume, .. }, _)
-            | Source::Trash(TrashedVolume { volume, .. }),
-        ) = chosen
-        {
-            by_volume.remove(volume);
-        }
+        match chosen {
+            Some(Source::Snapshot(own, _)) => {
+                by_volume.remove(&(&own.volume, own.static_uid.as_str()))
+            }
+            Some(Source::Trash(own)) => by_volume.remove(&(&own.volume, "")),
+            _ => None,
+        };
 
         let chosen_snapshot = chosen.and_then(Source::snapshot);
         let failed = snapshots

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
-use sampan_types::keys;
 use sampan_util::text::shell_word;
 use sampan_util::{disk, fstab, mountinfo};
 use sampan_volumes_backup_core::Volume;
@@ -88,6 +87,36 @@ impl Content {
     pub(crate) fn resembles(&self, last: &Snapshot) -> bool {
         self.older_bytes >= last.bytes.div_ceil(2) || self.bytes >= last.bytes
     }
+}
+
+/// Like [`Content::is_empty`], but stops at the first file.
+pub(crate) fn is_empty(volume: &Volume) -> anyhow::Result<bool> {
+    fn has_file(directory: &Entry, relative: &Path, excludes: &Excludes) -> io::Result<bool> {
+        check_depth(relative.components().count())?;
+        for (name, _) in directory.children()? {
+            let path = relative.join(&name);
+            if !excludes.covers(&path)
+                && let Some(child) = directory.child(&name)?
+                && (!child.metadata.is_dir() || has_file(&child, &path, excludes)?)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    if !disk::exists(&volume.path)? {
+        return Ok(true);
+    }
+    let root = Entry::open(&volume.path.canonicalize()?)?;
+    if !root.metadata.is_dir() {
+        return Ok(root.metadata.len() == 0);
+    }
+    Ok(!has_file(
+        &root,
+        Path::new(""),
+        &Excludes::of_owner(volume)?,
+    )?)
 }
 
 /// The mount point of the file system that holds `path`, or would if it were created.
@@ -174,8 +203,7 @@ pub(crate) fn check_is_mounted(volume: &Volume) -> anyhow::Result<()> {
 /// Only the owner knows whether the directory was deleted on purpose.
 fn advice_for_vanished(volume: &Volume) -> String {
     let (name, namespace) = (&volume.claim.name, &volume.claim.namespace);
-    let mut labels = volume.object.metadata.labels.iter();
-    let (restored, removal) = if labels.any(|labels| labels.contains_key(keys::COMPOSE_PROJECT)) {
+    let (restored, removal) = if volume.is_bind_mount() {
         let directory = shell_word(&volume.path.to_string_lossy());
         (
             directory,
@@ -213,7 +241,7 @@ pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
         None => had_files,
     };
     anyhow::ensure!(
-        !is_doubtful || !Content::of(volume, UNIX_EPOCH)?.is_empty(),
+        !is_doubtful || !is_empty(volume)?,
         "{} is empty, and its disk may not be mounted; if it is meant to be empty, create any file in it for one backup",
         volume.path.display()
     );
@@ -223,6 +251,7 @@ pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use sampan_types::keys;
     use std::fs;
 
     use sampan_data_dir::Scratch;

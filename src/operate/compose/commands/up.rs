@@ -143,6 +143,7 @@ impl Session {
             .await?;
         self.create_claims(&plan, &survey, &steps.copies, &steps.copy_users)
             .await?;
+        self.warn_of_newer_data(project, &plan, &survey).await;
         self.replicate(&steps.conversions, &survey).await?;
 
         let (last, first): (Vec<&Value>, Vec<&Value>) = steps

@@ -281,3 +281,55 @@ fn a_standby_is_older_than_a_snapshot_from_after_it_fell_behind() {
         );
     }
 }
+
+/// The volume of a project's directory, whose PersistentVolume is newer than all snapshots.
+fn bind_mount() -> Volume {
+    let mut volume = volume("photos");
+    volume.is_static = true;
+    volume.object.metadata.uid = Some("new".to_owned());
+    volume.object.metadata.labels =
+        Some([(keys::COMPOSE_PROJECT.to_owned(), "home".to_owned())].into());
+    volume
+}
+
+#[test]
+fn a_projects_directory_finds_the_snapshots_of_its_earlier_volume() {
+    for (bytes, position, is_empty, expected) in [
+        (100, Some(at("a", 20)), false, ""),
+        // A move has left it behind.
+        (100, Some(at("a", 10)), false, "20"),
+        // It was wiped, and its record has stayed.
+        (100, Some(at("a", 20)), true, "20"),
+        (100, None, true, "20"),
+        (0, None, true, ""),
+    ] {
+        let mut copies = repository("a", &[("a", 10), ("a", 20)]);
+        for snapshot in &mut copies.snapshots {
+            snapshot.static_uid = "former".to_owned();
+            snapshot.bytes = bytes;
+        }
+        let missed = copies.missed_by_start(&bind_mount(), position.as_ref(), is_empty);
+        let run = missed.map(|missed| missed.run).unwrap_or_default();
+        assert_eq!(run, expected, "{bytes} {position:?} {is_empty}");
+    }
+}
+
+#[test]
+fn a_restore_after_a_fresh_start_names_both_lines() {
+    let mut copies = repository("a", &[("a", 10), ("a", 20)]);
+    copies.snapshots[0].static_uid = "former".to_owned();
+    copies.snapshots[1].static_uid = "new".to_owned();
+    copies.snapshots[1].behind = "10".to_owned();
+    let volume = bind_mount();
+    assert_eq!(choice(&copies, Some(&volume)), "10 or 20");
+
+    // The owner has chosen the fresh data.
+    copies.snapshots[1].behind.clear();
+    assert_eq!(choice(&copies, Some(&volume)), "20");
+    let chosen = Source::whole(copies.snapshots[1].clone());
+    let others = copies.alternatives(&volume.claim, Some(&chosen));
+    assert!(
+        matches!(&others[..], [line] if line.ends_with("--snapshot 10")),
+        "{others:?}"
+    );
+}

@@ -1,0 +1,91 @@
+//! The task that finds the directories which are empty or outdated, before an app starts on them.
+//!
+//! Such a directory is recorded as behind its last snapshot. Its own snapshots then go on a branch, and no restore or prune takes
+//! them for the newest data until the owner has chosen.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use sampan_types::backup::NewerSnapshot;
+use sampan_util::disk;
+use sampan_volumes::position;
+use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::plan::order;
+use sampan_volumes_backup_core::plan::source::Copies;
+use sampan_volumes_backup_core::task::Outcome;
+use sampan_volumes_backup_repository::blocking;
+
+use crate::TaskRun;
+use crate::static_volume::content;
+
+impl TaskRun<'_> {
+    pub(super) async fn check_start(
+        &self,
+        names: &[String],
+        new: &[String],
+    ) -> anyhow::Result<Outcome> {
+        let mut doubtful = Vec::new();
+        for name in names {
+            let volume = self.own_volume(name).await?;
+            let is_new = new.contains(name);
+            let surveyed = blocking(move || {
+                let is_empty = content::is_empty(&volume)?;
+                let is_doubtful = is_new || (is_empty && may_have_had_files(&volume)?);
+                Ok(is_doubtful.then_some((volume, is_empty)))
+            });
+            doubtful.extend(surveyed.await?);
+        }
+        if doubtful.is_empty() {
+            return Ok(Outcome::default());
+        }
+
+        let restic = self.restic().await?;
+        let agent_dir = self.worker.settings.agent_dir();
+        let revision = self.revision;
+        blocking(move || {
+            let copies = restic.copies(restic.list()?);
+            let mut outcome = Outcome::default();
+            for (volume, is_empty) in doubtful {
+                let position = volume.position(&agent_dir);
+                let Some(newer) = copies.missed_by_start(&volume, position.as_ref(), is_empty)
+                else {
+                    continue;
+                };
+                if let Err(error) = record_behind(&volume, &newer, &copies, &agent_dir, revision) {
+                    tracing::warn!("cannot record that a volume is behind its backups: {error:#}");
+                }
+                outcome.newer_snapshots.insert(volume.name, newer);
+            }
+            Ok(outcome)
+        })
+        .await
+    }
+}
+
+/// Whether the last backup has counted more than the directory's own blocks.
+fn may_have_had_files(volume: &Volume) -> Result<bool, disk::Error> {
+    let own = disk::metadata(&volume.path)?.map_or(0, |found| found.blocks() * 512);
+    Ok(volume.status().bytes > Some(own))
+}
+
+fn record_behind(
+    volume: &Volume,
+    newer: &NewerSnapshot,
+    copies: &Copies,
+    agent_dir: &Path,
+    revision: u64,
+) -> anyhow::Result<()> {
+    // The data may only be on a disk that is not mounted.
+    if content::is_empty(volume)? {
+        content::check_is_mounted(volume)?;
+    }
+    if !disk::exists(&volume.path)? {
+        // The kubelet is about to create it.
+        disk::create_dir(&volume.path, disk::EXECUTABLE)?;
+    }
+    let spare = volume.spare_position(agent_dir);
+    let before = position::last_recorded(&volume.path, spare.as_deref());
+    let mut position = order::advance(&copies.cluster, revision, &before);
+    position.behind.clone_from(&newer.run);
+    Ok(position::write(&volume.path, spare.as_deref(), &position)?)
+}

@@ -146,14 +146,15 @@ fn move_request(matches: &ArgMatches) -> std::io::Result<MoveRequest> {
 }
 
 /// The flags that `sampan compose restore` has too.
-pub(crate) fn restore_arguments() -> [Arg; 5] {
+pub(crate) fn restore_arguments() -> [Arg; 6] {
     [
         volume::at_argument(),
         Arg::new(volume::PATH)
             .long(volume::PATH)
             .value_name("PATH")
             .conflicts_with("include")
-            .help("Restore only this file, directory or volume, such as ./data/notes.txt or pgdata/base"),
+            .help("Restore only this file, directory or volume, such as ./data/notes.txt or photos/2026"),
+        volume::force_argument(),
         Arg::new(FILES)
             .long(FILES)
             .action(ArgAction::SetTrue)
@@ -178,6 +179,7 @@ pub(crate) async fn restore_request(
     }
     Ok(RestoreRequest {
         part,
+        is_forced: matches.get_flag(volume::FORCE),
         only_files: matches.get_flag(FILES),
         at: matches.get_one(volume::AT).copied(),
         included: undo::included(matches, Some(app))?,

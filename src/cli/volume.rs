@@ -39,6 +39,7 @@ const SNAPSHOT: &str = "snapshot";
 const TO_CLAIM: &str = "to-claim";
 const FROM_TRASH: &str = "from-trash";
 pub(crate) const PATH: &str = "path";
+pub(crate) const FORCE: &str = "force";
 const PARTIAL: &str = "partial";
 const AS_NEWEST: &str = "as-newest";
 const EMPTY: &str = "empty";
@@ -129,12 +130,19 @@ fn restore_command() -> Command {
         snapshot,
         from_trash,
         path,
+        force_argument(),
         flag(PARTIAL).help("Restore what a damaged repository or an incomplete snapshot still has"),
         name_option(TO_CLAIM, "NEW")
             .help("Restore into a new claim of this name, and leave the original alone"),
         name_option(NODE, "NODE").help("Node of the new claim [default: the snapshot's]"),
         yes_argument(),
     ])
+}
+
+pub(crate) fn force_argument() -> Arg {
+    flag(FORCE)
+        .requires(PATH)
+        .help("Restore --path even if it is only a part of a database")
 }
 
 fn move_command() -> Command {
@@ -364,6 +372,10 @@ impl Invocation<'_> {
             at: self.matches.get_one(AT).copied(),
             id: self.text(SNAPSHOT).map(str::to_ascii_lowercase),
             trashed: self.text(FROM_TRASH).map(str::to_owned),
+            is_forced: self
+                .matches
+                .try_get_one(FORCE)
+                .is_ok_and(|flag| flag == Some(&true)),
             extent: Extent {
                 path: self.text(PATH).map(str::to_owned),
                 allows_damage: self

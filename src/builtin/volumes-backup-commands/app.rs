@@ -28,6 +28,8 @@ pub struct RestoreRequest {
     pub included: Vec<String>,
     /// The only claim to restore, and the file or directory in it, unless it is all of it.
     pub part: Option<(ObjectKey, Option<String>)>,
+    /// The owner insists on a path that is only a part of a database.
+    pub is_forced: bool,
     /// Writes the missing files of a Compose project, and leaves its volumes alone.
     pub only_files: bool,
 }
@@ -159,6 +161,7 @@ impl Operator {
 
         let selection = Selection {
             at: request.at,
+            is_forced: request.is_forced,
             extent: Extent {
                 path: request.part.as_ref().and_then(|(_, path)| path.clone()),
                 ..Extent::default()

@@ -6,6 +6,7 @@ mod app;
 mod app_move;
 mod choice;
 mod create;
+mod database;
 mod fill;
 mod heartbeat;
 mod hold;

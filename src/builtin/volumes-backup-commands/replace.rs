@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::hold::Hold;
 use crate::relocate::moved;
 use crate::replicated::spec_for;
-use crate::{Operator, RestoredVolume, Selection, destination};
+use crate::{Operator, RestoredVolume, Selection, database, destination};
 
 /// The data that is ready to take the volumes' place.
 #[derive(Default)]
@@ -40,6 +40,13 @@ impl Operator {
         let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
         let dead = self.dead_nodes(plan).await?;
         self.check_can_hold(&volumes).await?;
+        for (volume, source) in plan {
+            if let Some((snapshot, path)) = source.snapshot().zip(selection.extent.path.as_ref())
+                && !selection.is_forced
+            {
+                database::check(self, &volume.node, snapshot, path).await?;
+            }
+        }
         let (mut others, _) = self.describe_other_users(&volumes).await?;
         for (volume, source) in plan.iter().filter(|(volume, _)| {
             selection.is_newest() && !volume.awaits_recovery() && self.app.get().is_none()

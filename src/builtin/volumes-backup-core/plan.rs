@@ -4,6 +4,7 @@ use sampan_types::keys;
 
 pub mod app_move;
 pub mod apps;
+pub mod database;
 pub(crate) mod dating;
 pub mod deleted;
 pub mod history;

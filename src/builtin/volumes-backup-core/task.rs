@@ -313,6 +313,14 @@ pub enum Action {
 }
 
 impl Action {
+    /// A task without effect that only nodes since version 0.8 accept.
+    pub fn version_probe() -> Self {
+        Self::CheckStart {
+            volumes: Vec::new(),
+            new: Vec::new(),
+        }
+    }
+
     pub fn first_phase(&self) -> &'static str {
         match self {
             Self::Ping | Self::Probe | Self::ListEnded { .. } => "testing the repository",

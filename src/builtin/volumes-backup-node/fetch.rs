@@ -3,6 +3,7 @@
 
 mod in_place;
 mod space;
+mod sqlite;
 mod tidy;
 
 use std::fs::{self, File};
@@ -30,7 +31,7 @@ use crate::stage::copy::copy_verified;
 use crate::stage::entry::{Entry, check_depth, unless_gone};
 use crate::stage::file::Copier;
 use crate::static_volume::excludes::Excludes;
-use crate::static_volume::{children, kept_directories};
+use crate::static_volume::{Exchange, children, kept_directories};
 use space::{Headroom, Situation};
 
 /// Leaves room for a timestamp in a file name.
@@ -186,28 +187,20 @@ impl Directory {
         path: &str,
     ) -> anyhow::Result<Option<PathBuf>> {
         let part = self.part_to_replace(path)?;
+        let fetched = self.fetched(snapshot_id)?;
+        let parts = sqlite::with_logs(&part, &fetched.join(DATA), &self.path)?;
         if let Some(excludes) = &self.excludes {
-            return self.exchange(snapshot_id, &part, excludes);
-        }
-        let (source, target) = (
-            self.fetched(snapshot_id)?.join(DATA).join(&part),
-            self.path.join(&part),
-        );
-        if unless_gone(source.symlink_metadata())?.is_none() {
-            // A crash came between the rename and its report.
-            return Ok(None);
+            return self.exchange(snapshot_id, &parts, excludes);
         }
 
-        let mut replaced = None;
-        if unless_gone(target.symlink_metadata())?.is_some() {
-            let aside = self.aside().join(&part);
-            create_private_dir(&aside.with_file_name(""))?;
-            fs::rename(&target, &aside)?;
-            replaced = Some(aside);
-        }
-        fs::rename(source, target)?;
-        rustix::fs::syncfs(File::open(&self.path)?)?;
-        Ok(replaced)
+        create_private_dir(&self.path.with_file_name(REPLACED))?;
+        let exchange = Exchange {
+            root: &self.path,
+            fetched,
+            aside: self.aside(),
+            excludes: &Excludes::default(),
+        };
+        Ok(exchange.run(&parts)?.map(|aside| aside.join(part)))
     }
 
     /// A directory that exists, as on a file system that nodes share, is kept.
@@ -252,7 +245,7 @@ impl Directory {
     /// Returns where the earlier content is.
     pub fn install(&self, snapshot_id: &str, node: &str) -> anyhow::Result<Option<PathBuf>> {
         if let Some(excludes) = &self.excludes {
-            return self.exchange(snapshot_id, Path::new(""), excludes);
+            return self.exchange(snapshot_id, &[PathBuf::new()], excludes);
         }
         let fetched = self.fetched(snapshot_id)?;
         if !disk::exists(&fetched.join(DATA))? {
@@ -425,7 +418,11 @@ fn download(
         .control
         .begin(format!("downloading {}", snapshot.host), needed);
 
-    let include = extent.path.as_deref().map(include_argument);
+    let wanted = extent
+        .path
+        .iter()
+        .flat_map(|path| sqlite::possible_files(path));
+    let includes = Vec::from_iter(wanted.map(|path| include_argument(&path)));
     let mut arguments = vec![
         "restore",
         "--no-lock",
@@ -434,7 +431,7 @@ fn download(
         &snapshot.id,
     ];
     arguments.extend(is_native.then_some("--sparse"));
-    arguments.extend(include.as_deref());
+    arguments.extend(includes.iter().map(String::as_str));
     let restored = restic.call(&Call {
         arguments: &arguments,
         directory: Some(directory),
@@ -527,6 +524,33 @@ mod tests {
                 "{path}"
             );
         }
+    }
+
+    #[test]
+    fn an_sqlite_database_gets_the_log_of_its_snapshot_and_no_other() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-sqlite").unwrap();
+        let path = scratch.path.join("pvc-1_a_b");
+        let directory = Directory::new("pvc-1", &path);
+        let fetched = directory.work("incoming").join("ab").join(DATA);
+        let live = ["db", "db-wal", "db-shm", "db-journal", "other"];
+        for (directory, names, text) in [(&path, &live[..], "old"), (&fetched, &live[..2], "new")] {
+            fs::create_dir_all(directory).unwrap();
+            for name in names {
+                fs::write(directory.join(name), format!("SQLite format 3\0{text}")).unwrap();
+            }
+        }
+        let contents = |directory: &Path| {
+            let read = |name| fs::read_to_string(directory.join(name)).unwrap_or_default();
+            live.map(|name| read(name).rsplit('\0').next().unwrap().to_owned())
+        };
+
+        let aside = directory.install_path("ab", "db").unwrap().unwrap();
+        assert_eq!(directory.install_path("ab", "db").unwrap(), None);
+        assert_eq!(contents(&path), ["new", "new", "", "", "old"]);
+        assert_eq!(
+            contents(aside.parent().unwrap()),
+            ["old", "old", "old", "old", ""]
+        );
     }
 
     #[test]

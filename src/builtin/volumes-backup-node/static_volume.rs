@@ -50,7 +50,7 @@ pub(crate) fn prepare_restore(root: &Path, excludes: &Excludes) -> anyhow::Resul
     Ok(())
 }
 
-/// Replaces `part` of a volume, or all of it if that is empty. It can be run again after a crash.
+/// Replaces parts of a volume, of which an empty one is all of it. It can be run again after a crash.
 pub(crate) struct Exchange<'a> {
     pub(crate) root: &'a Path,
     pub(crate) fetched: PathBuf,
@@ -60,15 +60,15 @@ pub(crate) struct Exchange<'a> {
 
 impl Exchange<'_> {
     /// Returns where the earlier content is.
-    pub(crate) fn run(self, part: &Path) -> io::Result<Option<PathBuf>> {
+    pub(crate) fn run(self, parts: &[PathBuf]) -> io::Result<Option<PathBuf>> {
         let cleared = self.fetched.join(CLEARED);
         let root = File::open(self.root)?;
         if !disk::exists(&cleared)? {
-            self.clear(part)?;
+            parts.iter().try_for_each(|part| self.clear(part))?;
             rustix::fs::syncfs(&root)?;
             File::create(cleared)?.sync_all()?;
         }
-        self.fill(part)?;
+        parts.iter().try_for_each(|part| self.fill(part))?;
         rustix::fs::syncfs(&root)?;
         Ok(disk::exists(&self.aside)?.then_some(self.aside))
     }

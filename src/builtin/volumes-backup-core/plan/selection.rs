@@ -18,6 +18,8 @@ pub struct Selection {
     /// The name of a volume in the trash, to use instead.
     pub trashed: Option<String>,
     pub extent: Extent,
+    /// The owner insists on a path that is only a part of a database.
+    pub is_forced: bool,
 }
 
 impl Selection {
@@ -44,7 +46,8 @@ impl Selection {
             .as_ref()
             .map(|path| format!(" --path={}", shell_word(path)));
         let partial = self.extent.allows_damage.then(|| " --partial".to_owned());
-        [at, id, trashed, path, partial]
+        let force = self.is_forced.then(|| " --force".to_owned());
+        [at, id, trashed, path, partial, force]
             .into_iter()
             .flatten()
             .collect()

@@ -1,7 +1,7 @@
 //! Restores a snapshot into a static volume, whose directory stays where it is.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
 use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
@@ -32,7 +32,7 @@ impl Directory {
     pub(super) fn exchange(
         &self,
         snapshot_id: &str,
-        part: &Path,
+        parts: &[PathBuf],
         excludes: &Excludes,
     ) -> anyhow::Result<Option<PathBuf>> {
         let fetched = self.fetched(snapshot_id)?;
@@ -45,7 +45,7 @@ impl Directory {
             aside: parent.join(self.aside().file_name().unwrap_or_default()),
             excludes,
         };
-        Ok(exchange.run(part)?)
+        Ok(exchange.run(parts)?)
     }
 
     /// A private directory beside the volume, where its app cannot serve the replaced files. `None` if no rename reaches one.

@@ -1,5 +1,7 @@
 //! `sampan restore --namespace`: creates what a namespace has lost, and leaves what exists as it is.
 
+mod directories;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
@@ -48,9 +50,6 @@ impl Operator {
             }
         }
         let objects = self.create_missing(saved, origin).await?;
-        if objects > 0 {
-            self.restore_and_note_files(&saved.name).await;
-        }
         Ok(RestoredNamespace {
             objects,
             earlier_data,
@@ -142,11 +141,18 @@ impl Operator {
         self.confirm(format!("From {origin}, this creates:{lines}\nEach of these claims gets the last data of the volume that it had then, even if it had another one later. Continue?")).await?;
 
         let (mut placed, mut errors) = (Vec::new(), Vec::new());
+        // These keep no workload from being created, because its Pods wait by themselves.
+        let mut unrestored = Vec::new();
         for objects in missing.chunk_by(|one, next| one.phase == next.phase) {
             let phase = objects[0].phase;
             if phase == Phase::Claim {
+                let marked = directories::mark(self, objects).await?;
+                self.restore_and_note_files(&saved.name).await;
                 let restored = self.restore_claims(&saved.name, objects, &mut placed).await;
                 errors.extend(restored.unwrap_or_else(|error| vec![format!("{error:#}")]));
+                if errors.is_empty() {
+                    unrestored = directories::await_recovery(self, &marked).await?;
+                }
             } else {
                 for object in objects {
                     if let Err(error) = self.create_object(object, object.manifest()).await {
@@ -177,7 +183,12 @@ impl Operator {
                 ));
             }
         }
+        if errors.is_empty() {
+            // Again, for those that lie inside a volume.
+            self.restore_and_note_files(&saved.name).await;
+        }
         self.snapshot_restored(&placed).await;
+        errors.extend(unrestored);
         anyhow::ensure!(errors.is_empty(), errors.join("\n"));
         Ok(missing.len())
     }

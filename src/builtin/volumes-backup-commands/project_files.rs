@@ -175,7 +175,11 @@ impl Operator {
         };
         for record in &records {
             match self.restore_files_on(record).await {
-                Ok(report) => restore.lines.extend(report.describe_restore(&record.node)),
+                Ok(mut report) => {
+                    // The restore of those volumes is under way, and reports by itself.
+                    report.awaits_volumes &= !is_only_at_home;
+                    restore.lines.extend(report.describe_restore(&record.node));
+                }
                 Err(error) => restore.errors.push(format!(
                     "cannot restore the project's own files on node {}: {error:#}",
                     record.node

@@ -23,7 +23,7 @@ pub const MAX_ENTRIES: usize = 500;
 
 const FORMAT: u64 = 1;
 const INDEX_KEY: &str = "index.json";
-const NAME_PREFIX: &str = "sampan-project-files.";
+pub(crate) const NAME_PREFIX: &str = "sampan-project-files.";
 const NODE_USER_PREFIX: &str = "system:node:";
 
 /// What one node had in a project's directory at the last `up`.

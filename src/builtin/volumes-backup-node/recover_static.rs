@@ -1,4 +1,4 @@
-//! The task that brings a static volume back after the restore of its cluster, while its Pods wait.
+//! The task that brings a static volume back after the restore of its cluster or namespace, while its Pods wait.
 //!
 //! A directory without files gets its snapshot. One with files is never replaced: its Pods may start, and the owner chooses if it
 //! does not look like the snapshot's data.

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Namespace;
 use sampan_api::Target;
+use sampan_api::json::Json as _;
 use sampan_api::meta::{self, items, text};
 use sampan_client::client::target_of;
+use sampan_types::keys;
 use sampan_volumes::local_storage::claim::BINDING_PREFIXES;
 use serde_json::Value;
 
@@ -125,6 +127,9 @@ impl SavedObject {
         // A token is deleted unless its ServiceAccount exists.
         let phase = if is_token(&saved) {
             Phase::Other
+        } else if is_of_file_record(&saved) {
+            // A project's files come back before its volumes.
+            Phase::Prerequisite
         } else {
             phase
         };
@@ -229,6 +234,14 @@ impl SavedObject {
             }
             _ => {}
         }
+        // The volume goes on with the snapshots that it had.
+        if self.saved["kind"] == "PersistentVolume"
+            && self.saved.annotation(keys::BACKUP).is_some()
+            && self.saved.annotation(keys::ORIGINAL_UID).is_none()
+        {
+            object["metadata"]["annotations"][keys::ORIGINAL_UID] =
+                self.saved["metadata"]["uid"].clone();
+        }
         object
     }
 }
@@ -237,6 +250,11 @@ impl SavedObject {
 fn is_file_record(project: &str, namespace: &str, name: &str) -> bool {
     namespace == sampan_volumes::SYSTEM_NAMESPACE
         && crate::project_files::is_record_of(project, name)
+}
+
+fn is_of_file_record(object: &Value) -> bool {
+    text(object, &["metadata", "namespace"]) == sampan_volumes::SYSTEM_NAMESPACE
+        && text(object, &["metadata", "name"]).starts_with(crate::project_files::NAME_PREFIX)
 }
 
 fn is_token(object: &Value) -> bool {

@@ -1,6 +1,7 @@
 //! `sampan restore --namespace`: creates what a namespace has lost, and leaves what exists as it is.
 
 mod directories;
+mod generations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -154,6 +155,9 @@ impl Operator {
                     unrestored = directories::await_recovery(self, &marked).await?;
                 }
             } else {
+                if phase == Phase::Workload {
+                    generations::announce(&self.client, objects).await?;
+                }
                 for object in objects {
                     if let Err(error) = self.create_object(object, object.manifest()).await {
                         errors.push(format!("cannot create {}: {error}", object.title()));
@@ -172,9 +176,12 @@ impl Operator {
             }
         }
 
+        let mut workloads = Vec::new();
         for object in &missing {
-            self.observe(object, &mut uids).await?;
+            let present = self.observe(object, &mut uids).await?;
+            workloads.extend(present.filter(|_| object.phase == Phase::Workload));
         }
+        generations::record(&self.client, &workloads).await?;
         for object in &missing {
             if let Err(error) = self.restore_ownership(object, &uids).await {
                 errors.push(format!(

@@ -1,4 +1,4 @@
-//! Has an image wait that the app's data has left behind, if a restore of the cluster has brought it back.
+//! Has an image wait that the app's data has left behind, if a restore of the cluster or namespace has brought it back.
 //!
 //! Only a server can tell that from a rollback that somebody has asked for.
 
@@ -136,7 +136,7 @@ fn older_than_data(
     DeferredStart {
         reason: OLDER_THAN_DATA,
         message: format!(
-            "{successor} has run on the data of claim {claim}, but the restored cluster still has {}",
+            "{successor} has run on the data of claim {claim}, but the restored workload still has {}",
             start.image
         ),
     }

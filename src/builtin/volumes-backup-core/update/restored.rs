@@ -1,6 +1,6 @@
 //! Whether an image may start on data that a newer one has written. Pure.
 //!
-//! The restore of a cluster can bring back workloads that are older than their volumes. Nobody has asked for that rollback.
+//! The restore of a cluster or namespace can bring back workloads that are older than their volumes. Nobody has asked for that rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,21 +17,34 @@ use super::workload::{self, is_top};
 /// The name of the ConfigMap that has the [`Generations`].
 pub const CONFIG_MAP: &str = "sampan-restored-workloads";
 
-/// The generation of each workload at the last restore of the cluster, by its UID.
+/// The generation of each workload at its last restore, by its UID. While a command creates one, it goes by its [`name_key`].
 pub type Generations = BTreeMap<String, String>;
+
+const MAX_KEY_LENGTH: usize = 253;
+
+/// What stands for a workload that has no UID yet.
+pub fn name_key(object: &Value) -> String {
+    let key = format!(
+        "{}.{}.{}",
+        object.namespace(),
+        object.text("kind"),
+        object.name()
+    );
+    format!("{key:.MAX_KEY_LENGTH$}")
+}
 
 fn generation_of(object: &Value) -> String {
     object.int("metadata.generation").to_string()
 }
 
-/// Of those of `objects` that have a claim, or whose app may have one.
+/// Whether it is a workload that has a claim, or whose app may have one.
+pub fn may_have_data(object: &Value) -> bool {
+    is_top(object) && (workload::has_claim(object) || App::of(object).kind != AppKind::Workload)
+}
+
+/// Of those of `objects` that [`may_have_data`].
 pub fn generations(objects: &[Value]) -> Generations {
-    let has_data =
-        |object: &&Value| workload::has_claim(object) || App::of(object).kind != AppKind::Workload;
-    let own = objects
-        .iter()
-        .filter(|object| is_top(object))
-        .filter(has_data);
+    let own = objects.iter().filter(|object| may_have_data(object));
     own.map(|object| {
         (
             object.text("metadata.uid").to_owned(),
@@ -73,7 +86,10 @@ pub fn must_wait(
         return false;
     }
     // That includes the old Pod of a rolling update, in the middle of which the cluster was backed up.
-    let is_unchanged = restored.get(own.text("metadata.uid")) == Some(&generation_of(own));
+    let recorded = restored
+        .get(own.text("metadata.uid"))
+        .or(restored.get(&name_key(own)));
+    let is_unchanged = recorded == Some(&generation_of(own));
     // If the owner has set the newer image to end the wait, the old Pod must not use that moment.
     let named =
         workload::images([own]).remove(&format!("{}/{}", workload_of(pod), left_behind.container));

@@ -213,7 +213,7 @@ impl Operator {
     async fn prepare_move(&self, journey: &Journey<'_>) -> anyhow::Result<MovePlan> {
         let volumes = &journey.plan.volumes;
         self.check_can_hold(&journey.held()).await?;
-        let remarks = self.check_other_users(journey).await?;
+        let mut remarks = self.check_other_users(journey).await?;
         self.check_files_are_recorded(journey).await?;
 
         let mut copies = Copies::default();
@@ -223,6 +223,7 @@ impl Operator {
         }
         let sources = relocate::sources(volumes, &journey.dead, &copies, &Selection::default())?;
         self.check_destination(journey, &sources).await?;
+        remarks.extend(checks::version_changes(self, journey, &sources).await?);
 
         self.ask(question(journey, &remarks)).await?;
         for (volume, source) in &sources.lost {

@@ -29,6 +29,7 @@ pub mod trial;
 mod unclaimed;
 mod undo;
 mod users;
+mod versions;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -10,17 +10,18 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_api::meta::{self, items, text};
 use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::SELECTED_NODE;
-use sampan_client::{Error, ObjectKey, Patch, optional};
+use sampan_client::{Client, Error, ObjectKey, Patch, optional};
 use sampan_types::inventory::Reason;
 use sampan_types::keys;
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::namespace::{Phase, SavedNamespace, SavedObject};
+use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_repository::config::Config;
 use sampan_volumes_backup_repository::restic::Restic;
 use serde_json::{Value, json};
 
-use crate::{Operator, RestoredVolume};
+use crate::{Operator, RestoredVolume, versions};
 
 /// The present UIDs, by those in the backup.
 type Uids = BTreeMap<String, Value>;
@@ -32,6 +33,33 @@ pub struct RestoredNamespace {
     pub earlier_data: Vec<String>,
 }
 
+/// A sentence for each container of the `missing` workloads that would not get the version which its claim's last snapshot records.
+async fn version_changes(
+    client: &Client,
+    saved: &SavedNamespace,
+    missing: &[&SavedObject],
+    snapshots: &[Snapshot],
+) -> BTreeSet<String> {
+    let workloads = missing
+        .iter()
+        .filter(|object| object.phase == Phase::Workload);
+    let workloads = Vec::from_iter(workloads.map(|object| object.saved.clone()));
+    let mut remarks = BTreeSet::new();
+    for claim in saved
+        .objects
+        .iter()
+        .filter(|object| object.phase == Phase::Claim)
+    {
+        let volume = text(&claim.saved, &["spec", "volumeName"]);
+        if let Some(last) = snapshots.iter().rfind(|snapshot| snapshot.volume == volume)
+            && let Some(record) = last.record_for(&last.host)
+        {
+            remarks.extend(versions::changes(client, &last.node, &workloads, &record.images).await);
+        }
+    }
+    remarks
+}
+
 impl Operator {
     /// `origin` describes the backup.
     pub async fn restore_namespace(
@@ -39,8 +67,17 @@ impl Operator {
         saved: &SavedNamespace,
         origin: &str,
     ) -> anyhow::Result<RestoredNamespace> {
+        let mut snapshots = Vec::new();
+        if Config::load(&self.client).await?.policy().is_some() {
+            snapshots = self.snapshots().await.unwrap_or_else(|error| {
+                self.console.note(&format!(
+                    "warning: the repository may hold earlier data: {error:#}"
+                ));
+                Vec::new()
+            });
+        }
         let mut earlier_data = Vec::new();
-        for (claim, line) in self.earlier_data(&saved.name).await? {
+        for (claim, line) in self.earlier_data(saved, &snapshots).await? {
             let key = ObjectKey::new(&saved.name, &claim[saved.name.len() + 1..]);
             let mut objects = saved.objects.iter();
             let is_saved =
@@ -50,7 +87,7 @@ impl Operator {
                 earlier_data.push(line);
             }
         }
-        let objects = self.create_missing(saved, origin).await?;
+        let objects = self.create_missing(saved, origin, &snapshots).await?;
         Ok(RestoredNamespace {
             objects,
             earlier_data,
@@ -59,7 +96,12 @@ impl Operator {
 
     /// A namespace that was deleted and applied again has all of its objects, and none of its data. Returns each copy's
     /// claim, and a line about it.
-    async fn earlier_data(&self, namespace: &str) -> anyhow::Result<Vec<(String, String)>> {
+    async fn earlier_data(
+        &self,
+        saved: &SavedNamespace,
+        snapshots: &[Snapshot],
+    ) -> anyhow::Result<Vec<(String, String)>> {
+        let namespace = saved.name.as_str();
         let prefix = format!("{namespace}/");
         // Only this has the replicated volumes, and those of older nodes.
         let mut trash = self.trash(&[]).await?;
@@ -93,21 +135,12 @@ impl Operator {
             }
         }
 
-        if Config::load(&self.client).await?.policy().is_none() {
-            return Ok(lines);
-        }
         named.extend(
             Volume::list(&self.client)
                 .await?
                 .into_iter()
                 .map(|volume| volume.name),
         );
-        let snapshots = self.snapshots().await.unwrap_or_else(|error| {
-            self.console.note(&format!(
-                "warning: the repository may hold earlier data: {error:#}"
-            ));
-            Vec::new()
-        });
         for snapshot in snapshots
             .iter()
             .rev()
@@ -133,13 +166,20 @@ impl Operator {
     }
 
     /// Returns the number of objects that were missing.
-    async fn create_missing(&self, saved: &SavedNamespace, origin: &str) -> anyhow::Result<usize> {
+    async fn create_missing(
+        &self,
+        saved: &SavedNamespace,
+        origin: &str,
+        snapshots: &[Snapshot],
+    ) -> anyhow::Result<usize> {
         let (missing, mut uids) = self.missing_objects(saved).await?;
         if missing.is_empty() {
             return Ok(0);
         }
         let lines = String::from_iter(missing.iter().map(|one| format!("\n  {}", one.title())));
-        self.confirm(format!("From {origin}, this creates:{lines}\nEach of these claims gets the last data of the volume that it had then, even if it had another one later. Continue?")).await?;
+        let changes = version_changes(&self.client, saved, &missing, snapshots).await;
+        let changes = String::from_iter(changes.iter().map(|remark| format!("\n{remark}")));
+        self.confirm(format!("From {origin}, this creates:{lines}{changes}\nEach of these claims gets the last data of the volume that it had then, even if it had another one later. Continue?")).await?;
 
         let (mut placed, mut errors) = (Vec::new(), Vec::new());
         // These keep no workload from being created, because its Pods wait by themselves.

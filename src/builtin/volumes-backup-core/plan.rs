@@ -25,6 +25,7 @@ mod tests;
 pub mod titles;
 pub mod unreadable;
 pub mod users;
+pub mod versions;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {

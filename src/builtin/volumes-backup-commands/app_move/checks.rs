@@ -8,15 +8,51 @@ use sampan_volumes_backup_core::plan::relocate::MovePlan;
 use sampan_volumes_backup_core::plan::users::{ClusterObjects, other_writers};
 use sampan_volumes_backup_core::project_files::ProjectFiles;
 use sampan_volumes_backup_core::task::{Action, ArrivingVolume, SomePaths};
+use sampan_volumes_backup_core::update::workload::{Images, is_top};
 use serde_json::Value;
 
 use super::{Journey, MoveRequest};
 use crate::relocate::moving_destination;
-use crate::{AppContents, Operator};
+use crate::{AppContents, Operator, versions};
 
 fn refusal(heading: &str, reasons: impl IntoIterator<Item: Display>) -> anyhow::Error {
     let lines = String::from_iter(reasons.into_iter().map(|reason| format!("\n  {reason}")));
     anyhow::anyhow!("{heading}:{lines}")
+}
+
+/// A sentence for each container that would not get the version on the destination that its data records.
+pub(super) async fn version_changes(
+    operator: &Operator,
+    journey: &Journey<'_>,
+    sources: &MovePlan,
+) -> anyhow::Result<Vec<String>> {
+    let mut recorded = Images::new();
+    for (volume, source) in &sources.lost {
+        let record = source
+            .snapshot()
+            .and_then(|snapshot| snapshot.record_for(&volume.claim_name()));
+        recorded.extend(record.unwrap_or_default().images);
+    }
+    let plan = &journey.plan;
+    for volume in sources
+        .present
+        .iter()
+        .chain(&plan.shared)
+        .chain(&plan.replicated)
+    {
+        // A node that is down or older has no record to give.
+        recorded.extend(
+            operator
+                .image_record(volume)
+                .await
+                .unwrap_or_default()
+                .images,
+        );
+    }
+
+    let mut workloads = operator.moving_objects(journey).await?;
+    workloads.retain(is_top);
+    Ok(versions::changes(operator.client(), journey.to, &workloads, &recorded).await)
 }
 
 impl Operator {

@@ -27,7 +27,7 @@ fn is_suspended(job: &Value) -> bool {
 
 impl Operator {
     /// The workloads that move, and their Pods.
-    async fn moving_objects(&self, journey: &Journey<'_>) -> anyhow::Result<Vec<Value>> {
+    pub(super) async fn moving_objects(&self, journey: &Journey<'_>) -> anyhow::Result<Vec<Value>> {
         let mut objects = self.workloads(&journey.app.app.namespace).await?;
         objects.retain(|object| journey.plan.workloads.contains(&workload_of(object)));
         Ok(objects)

@@ -51,6 +51,8 @@ struct Journey<'a> {
     dead: Vec<String>,
     /// The command that continues after an interruption.
     command: String,
+    /// The app's volumes that are single files. They move by their snapshots, and not by the record of the project's files.
+    single_files: Vec<Volume>,
     /// Whether the files at the destination are those of an interrupted run.
     is_resumed: bool,
 }
@@ -63,6 +65,10 @@ impl Journey<'_> {
     /// The volumes whose Pods have to stop.
     fn held(&self) -> Vec<Volume> {
         [&self.plan.volumes[..], &self.plan.shared].concat()
+    }
+
+    fn single_file_paths(&self) -> Vec<PathBuf> {
+        Vec::from_iter(self.single_files.iter().map(|volume| volume.path.clone()))
     }
 
     fn record_on(&self, node: &str) -> RecordLocation {
@@ -194,7 +200,11 @@ impl Operator {
                 command += &format!(" {flag} {}", shell_word(&path.to_string_lossy()));
             }
         }
+        let mut single_files = Volume::list(&self.client).await?;
+        single_files
+            .retain(|volume| volume.is_file() && app.title_of(&volume.claim_name()).is_some());
         Ok(Journey {
+            single_files,
             app,
             to,
             left_behind: &request.left_behind,
@@ -239,6 +249,15 @@ impl Operator {
         // Again, now that the sizes and disks are known.
         self.check_destination(journey, &sources).await?;
         self.hand_over_files(journey).await?;
+        if !journey.single_files.is_empty() {
+            let nodes = journey
+                .single_files
+                .iter()
+                .map(|volume| volume.node.as_str());
+            let nodes = Vec::from_iter(BTreeSet::from_iter(nodes.chain([journey.to])));
+            self.share_file_key(&journey.app.app.namespace, &nodes)
+                .await?;
+        }
         Ok(sources)
     }
 
@@ -292,6 +311,10 @@ impl Operator {
                     report.describe_restore(journey.to).join(" ")
                 );
             }
+            if !journey.single_files.is_empty() {
+                self.share_file_key(&journey.app.app.namespace, &[journey.to])
+                    .await?;
+            }
             self.repoint_services(journey).await?;
             let patch = Patch::Merge(
                 json!({"metadata": {"annotations": {keys::COMPOSE_HOME_NODE: journey.to}}}),
@@ -320,6 +343,9 @@ fn question(journey: &Journey<'_>, remarks: &[String]) -> String {
             "\n  {} moves from node {}",
             app.claims[&volume.claim.name], volume.node
         );
+        if volume.is_file() {
+            text += "; a file that is in its place is set aside";
+        }
     }
     match (&journey.files, &journey.home) {
         (Some(files), _) => {
@@ -336,7 +362,10 @@ fn question(journey: &Journey<'_>, remarks: &[String]) -> String {
         (None, None) => {}
     }
     let omitted = journey.files.iter().flat_map(|files| &files.omitted);
-    for path in omitted.filter(|path| !plan.host_paths.contains(*path)) {
+    let single_files = journey.single_file_paths();
+    for path in
+        omitted.filter(|path| !plan.host_paths.contains(*path) && !single_files.contains(path))
+    {
         text += &format!(
             "\n  {} is NOT copied, because backups lack it; an `up` on node {to} needs it",
             path.display()

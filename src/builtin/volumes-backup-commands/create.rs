@@ -9,6 +9,7 @@ use sampan_types::keys;
 use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes::local_storage::controller::persistent_volume;
 use sampan_volumes::{claim_name, local_storage};
+use sampan_volumes_backup_core::plan::PlanError;
 use sampan_volumes_backup_core::plan::restore::check_node;
 use sampan_volumes_backup_core::plan::source::{Copies, Source};
 use sampan_volumes_backup_core::task::Destination;
@@ -109,6 +110,9 @@ impl Operator {
         key: &ObjectKey,
         node: Option<&str>,
     ) -> anyhow::Result<RestoredVolume> {
+        if let Some(snapshot) = source.snapshot().filter(|snapshot| snapshot.is_file) {
+            return Err(PlanError::SnapshotOfFile(snapshot.short_id().to_owned()).into());
+        }
         let released = match &source {
             Source::Trash(entry) => self.released_volume(entry).await?,
             _ => None,

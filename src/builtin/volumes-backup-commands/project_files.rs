@@ -10,12 +10,12 @@ use sampan_client::{DeleteOptions, Patch, optional};
 use sampan_types::app::AppKind;
 use sampan_types::backup::RECOVER_IN_USE;
 use sampan_types::keys;
-use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::project_files::{
     ProjectFiles, RecordError, RecordLocation, is_below,
 };
 use sampan_volumes_backup_core::task::{Action, FileReport, SomePaths};
 use sampan_volumes_backup_core::workloads::target;
+use sampan_volumes_backup_core::{Volume, file_key};
 use sampan_volumes_backup_node::project_files::read::{self, Reading};
 use sampan_volumes_backup_repository::config::Config;
 use sampan_volumes_backup_repository::{NAMESPACE, blocking};
@@ -143,6 +143,28 @@ impl Operator {
         Ok(())
     }
 
+    /// Creates the key of the project's single files if it has none, and lets only these nodes read it.
+    pub async fn share_file_key(&self, project: &str, nodes: &[&str]) -> anyhow::Result<()> {
+        match self.client.create(&file_key::generate(project)).await {
+            Err(error) if error.is_already_exists() => {}
+            Err(error) => return Err(error.into()),
+            // Only the cluster's backup has it.
+            Ok(_) if Config::load(&self.client).await?.policy().is_some() => {
+                Config::request_backup(&self.client).await?;
+            }
+            Ok(_) => {}
+        }
+
+        let namespace: Namespace = self.client.get(None, project).await?;
+        let client = self.client.with_field_manager(FIELD_MANAGER);
+        for object in file_key::access(project, &namespace.metadata.uid.unwrap_or_default(), nodes)
+        {
+            let target = target(object.text("kind"), NAMESPACE, Some(object.name()))?;
+            client.patch_raw(&target, &Patch::Apply(object)).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn delete_files(&self, location: &RecordLocation) -> anyhow::Result<()> {
         for kind in ["RoleBinding", "Role", "Secret"] {
             let target = target(kind, NAMESPACE, Some(&location.name))?;
@@ -217,6 +239,8 @@ impl Operator {
         record: &RecordLocation,
     ) -> anyhow::Result<FileReport> {
         let mut volumes = Volume::list(&self.client).await?;
+        let mut saved_files = volumes.clone();
+        saved_files.retain(|volume| volume.is_file() && volume.status().expects_snapshot());
         volumes.retain(|volume| {
             volume.node == record.node
                 && volume.is_static
@@ -229,7 +253,20 @@ impl Operator {
             unrestored: volumes.into_iter().map(|volume| volume.path).collect(),
         };
         let outcome = self.run(&record.node, action).await?;
-        outcome.files.context("the node has sent no report")
+        let report = outcome.files.context("the node has sent no report")?;
+
+        for volume in saved_files
+            .iter()
+            .filter(|volume| report.written.first.contains(&volume.path))
+        {
+            self.console.note(&format!(
+                "warning: {} is as the last `up` saw it; `sampan volume restore {} -n {}` brings back its last snapshot",
+                volume.path.display(),
+                volume.claim.name,
+                volume.claim.namespace
+            ));
+        }
+        Ok(report)
     }
 
     /// Compares the files on the record's node with it, apart from those at or below the `ignored` paths.

@@ -7,6 +7,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod coverage;
+pub mod file_key;
 pub mod foreign;
 pub mod lineage;
 pub mod listing;
@@ -103,6 +104,16 @@ impl Volume {
     pub fn is_bind_mount(&self) -> bool {
         let mut labels = self.object.metadata.labels.iter();
         self.is_static && labels.any(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
+    }
+
+    /// Whether it is a single file that a project mounts, and no directory. Its snapshots need the project's [`file_key`].
+    pub fn is_file(&self) -> bool {
+        let source = self
+            .object
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.host_path.as_ref());
+        self.is_bind_mount() && source.is_some_and(|source| source.type_.as_deref() == Some("File"))
     }
 
     /// The UID of its first PersistentVolume. The snapshots of a static volume have it, since its name may be used again.

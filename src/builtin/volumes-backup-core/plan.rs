@@ -77,6 +77,10 @@ pub enum PlanError {
     NotInTrash { volume: String, claim: String },
     #[error("snapshot {0} is incomplete: its backup failed. Add --partial to restore what it has")]
     Incomplete(String),
+    #[error(
+        "snapshot {0} is of a single file, and fits only the volume that `sampan compose up` makes if that file exists. Create an empty one first"
+    )]
+    SnapshotOfFile(String),
     #[error("--node applies only to a new claim; use `sampan volume move`")]
     NodeOfExistingClaim,
     #[error("--path needs an existing claim, or --to-claim")]

@@ -137,17 +137,26 @@ impl RecordLocation {
             }
         }
 
-        let group = "rbac.authorization.k8s.io";
-        let version = format!("{group}/v1");
-        let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": [self.name], "verbs": ["get"]});
-        let user = json!({"apiGroup": group, "kind": "User", "name": format!("{NODE_USER_PREFIX}{}", self.node)});
-        let role = json!({"apiGroup": group, "kind": "Role", "name": self.name});
-        [
-            json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "type": keys::COMPOSE_FILES_SECRET_TYPE, "data": data}),
-            json!({"apiVersion": version, "kind": "Role", "metadata": metadata, "rules": [rule]}),
-            json!({"apiVersion": version, "kind": "RoleBinding", "metadata": metadata, "subjects": [user], "roleRef": role}),
-        ]
+        let [role, binding] = permissions(&metadata, &[&self.node]);
+        let kind = keys::COMPOSE_FILES_SECRET_TYPE;
+        let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "type": kind, "data": data});
+        [secret, role, binding]
     }
+}
+
+/// The Role and RoleBinding with this metadata, which let these nodes read the Secret of the same name.
+pub(crate) fn permissions(metadata: &Value, nodes: &[&str]) -> [Value; 2] {
+    let name = &metadata["name"];
+    let group = "rbac.authorization.k8s.io";
+    let version = format!("{group}/v1");
+    let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": [name], "verbs": ["get"]});
+    let user = |node: &&str| json!({"apiGroup": group, "kind": "User", "name": format!("{NODE_USER_PREFIX}{node}")});
+    let users = Vec::from_iter(nodes.iter().map(user));
+    let role = json!({"apiGroup": group, "kind": "Role", "name": name});
+    [
+        json!({"apiVersion": version, "kind": "Role", "metadata": metadata, "rules": [rule]}),
+        json!({"apiVersion": version, "kind": "RoleBinding", "metadata": metadata, "subjects": users, "roleRef": role}),
+    ]
 }
 
 /// Whether an object of `kube-system` with this name is a part of one of the project's records.

@@ -50,6 +50,9 @@ pub struct Snapshot {
     pub allocated_bytes: u64,
     /// Some file is sparse.
     pub has_holes: bool,
+    /// It holds one encrypted file; see [`crate::file_key`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_file: bool,
     /// The lineage of the cluster that took it. Version 0.2 recorded none, and version 0.3 takes a branch for another cluster.
     pub cluster: String,
     pub order: Order,

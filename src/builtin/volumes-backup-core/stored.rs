@@ -22,6 +22,7 @@ const FORMAT: &str = "1";
 const SCHEMA: &str = "2";
 const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
 const TRACKED_TAG: &str = "tracked";
+const FILE_TAG: &str = "single-file";
 /// Its value is the [`Update`] as JSON.
 const UPDATE_TAG: &str = "update";
 /// Its value is the packed [`ImageRecord`].
@@ -120,6 +121,7 @@ impl Snapshot {
                 .map(|update| tag::encode(UPDATE_TAG, serde_json::json!(update))),
         );
         optional.extend(self.is_tracked.then(|| TRACKED_TAG.to_owned()));
+        optional.extend(self.is_file.then(|| FILE_TAG.to_owned()));
         optional.extend(self.has_older_volumes.then(|| OLDER_VOLUMES_TAG.to_owned()));
         let required = [
             owner.to_owned(),
@@ -214,6 +216,7 @@ impl Snapshot {
                 bytes: text("bytes").parse().unwrap_or(0),
                 allocated_bytes: text("allocated").parse().unwrap_or(0),
                 has_holes: text("sparse") == "true",
+                is_file: tags.has(FILE_TAG),
                 cluster: text("cluster"),
                 is_tracked: tags.has(TRACKED_TAG),
                 behind: text("behind"),

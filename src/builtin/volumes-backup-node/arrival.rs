@@ -103,7 +103,8 @@ fn check_directory(volume: &Volume, may_have_files: bool) -> anyhow::Result<()> 
             former.display()
         );
     }
-    if may_have_files || !has_own_files(volume)? {
+    // A single file is set aside.
+    if may_have_files || volume.is_file() || !has_own_files(volume)? {
         return Ok(());
     }
     let word = shell_word(&path.to_string_lossy());

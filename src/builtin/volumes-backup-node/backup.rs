@@ -16,6 +16,7 @@ use sampan_volumes_backup_repository::{blocking, branch, unless_forbidden};
 
 use crate::TaskRun;
 use crate::capture::{self, Request};
+use crate::single_file::FileKey;
 use crate::static_volume::content;
 use crate::static_volume::excludes::Excludes;
 
@@ -24,6 +25,8 @@ struct PreparedVolume {
     volume: Volume,
     claim: Option<ClaimTemplate>,
     excludes: Excludes,
+    /// Set for a single file.
+    key: Option<FileKey>,
     /// Set for a static volume.
     mount_point: Option<PathBuf>,
 }
@@ -92,6 +95,7 @@ impl TaskRun<'_> {
         });
         Ok(PreparedVolume {
             mount_point: mount_point.await?,
+            key: self.worker.key_for(&volume).await?,
             claim: claim.map(|claim| ClaimTemplate::of(&claim)),
             volume,
             excludes,
@@ -134,6 +138,7 @@ impl TaskRun<'_> {
             chosen: chosen.to_vec(),
             claims: BTreeMap::from_iter(claims),
             excludes: Vec::from_iter(prepared.iter().map(|ready| ready.excludes.clone())),
+            keys: Vec::from_iter(prepared.iter().map(|ready| ready.key.clone())),
             pods,
             lacks_freezer,
             max_pause,

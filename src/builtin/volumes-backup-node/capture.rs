@@ -26,6 +26,7 @@ use sampan_volumes_backup_repository::restic::{self, Call, Restic};
 use crate::freezer::{Frozen, PodCgroup, Writers};
 use crate::position::record;
 use crate::record_file;
+use crate::single_file::{self, FileKey};
 use crate::stage::entry::{Activity, unless_gone};
 use crate::stage::{self, Pass, SETTLE_TIME, Stage, changed_since, in_private_mounts};
 use crate::static_volume::excludes::Excludes;
@@ -45,6 +46,8 @@ pub(super) struct Request {
     pub(super) claims: BTreeMap<String, ClaimTemplate>,
     /// For each volume.
     pub(super) excludes: Vec<Excludes>,
+    /// For each volume: the key of a single file.
+    pub(super) keys: Vec<Option<FileKey>>,
     pub(super) pods: Vec<PodCgroup>,
     /// A Pod runs whose cgroup was not found.
     pub(super) lacks_freezer: bool,
@@ -203,6 +206,7 @@ pub(super) fn describe(volume: &Volume, stage: &Stage, common: Snapshot) -> Snap
         bytes: stage.size.bytes,
         allocated_bytes: stage.size.allocated_bytes,
         has_holes: stage.size.has_holes,
+        is_file: volume.is_file(),
         ..common
     }
 }
@@ -302,9 +306,15 @@ impl Capture<'_> {
             }
         };
         let mut stages = Vec::new();
-        for ((source, work), excludes) in self.directories.iter().zip(&request.excludes) {
-            create_private_dir(work).map_err(io::Error::other)?;
-            stages.push(Stage::plan(source, &work.join(DATA), excludes, &activity)?);
+        for (index, (source, work)) in self.directories.iter().enumerate() {
+            let target = single_file::path_in(work, &request.volumes[index]);
+            create_private_dir(&target.with_file_name("")).map_err(io::Error::other)?;
+            stages.push(Stage::plan(
+                source,
+                &target,
+                &request.excludes[index],
+                &activity,
+            )?);
         }
         control.begin(
             "copying files in use",
@@ -368,7 +378,16 @@ impl Capture<'_> {
                 behind: newer.iter().map(|newer| newer.run.as_str()).collect(),
                 ..common.clone()
             };
-            let uploaded = self.upload(volume, &stages[index], work, snapshot);
+            let encrypted = request.keys[index]
+                .as_ref()
+                .map(|key| key.encrypt(work))
+                .transpose()?;
+            let uploaded = self.upload(
+                volume,
+                &stages[index],
+                encrypted.as_ref().unwrap_or(work),
+                snapshot,
+            );
             if matches!(uploaded, Err(restic::Error::Incomplete { .. })) && live_because.is_none() {
                 verify(stages)?;
             }

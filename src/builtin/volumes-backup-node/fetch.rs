@@ -1,6 +1,7 @@
 //! Restores a snapshot into a volume's directory. The directory appears atomically, and the one that it replaces is
 //! kept.
 
+mod file;
 mod in_place;
 mod space;
 mod sqlite;
@@ -27,6 +28,7 @@ use sampan_volumes_backup_core::task::{Damage, Extent};
 use sampan_volumes_backup_repository::control::{Control, Reserve};
 use sampan_volumes_backup_repository::restic::{self, Call, Restic};
 
+use crate::single_file::FileKey;
 use crate::stage::copy::copy_verified;
 use crate::stage::entry::{Entry, check_depth, unless_gone};
 use crate::stage::file::Copier;
@@ -47,6 +49,8 @@ pub struct Directory {
     name: String,
     /// Set for a static volume, which is restored in place.
     excludes: Option<Excludes>,
+    /// Set for a volume that is a single file.
+    key: Option<FileKey>,
 }
 
 impl Directory {
@@ -60,6 +64,7 @@ impl Directory {
             path,
             name,
             excludes: None,
+            key: None,
         }
     }
 
@@ -98,6 +103,10 @@ impl Directory {
         let headroom = Situation::observe(self, &partial, restic, snapshot).headroom();
         let downloaded = download(restic, snapshot, extent, &partial, headroom);
         let damaged = downloaded.inspect_err(|_| drop(fs::remove_dir_all(&incoming)))?;
+        if let Some(key) = &self.key {
+            key.decrypt(&partial)
+                .inspect_err(|_| drop(fs::remove_dir_all(&incoming)))?;
+        }
         fs::rename(partial, complete)?;
         File::open(incoming)?.sync_all()?;
         if let Some(path) = &extent.path
@@ -125,6 +134,9 @@ impl Directory {
 
     /// Fails if the exchange of `part` would stop halfway, at a directory that no rename leaves.
     fn check_renames(&self, part: &Path) -> anyhow::Result<()> {
+        if self.is_file() {
+            return Ok(());
+        }
         let mut directories = Vec::from_iter(part.parent().map(|parent| self.path.join(parent)));
         let mut moved = vec![part.to_owned()];
         if let Some(excludes) = &self.excludes {
@@ -205,6 +217,10 @@ impl Directory {
 
     /// A directory that exists, as on a file system that nodes share, is kept.
     pub(super) fn install_empty(&self, node: &str) -> anyhow::Result<()> {
+        // The project's record may have an earlier version of a file.
+        if self.is_file() {
+            return Ok(());
+        }
         if self.excludes.is_none() {
             write_atomic(&self.work("owner"), node.as_bytes(), 0o600)?;
         }
@@ -244,6 +260,9 @@ impl Directory {
 
     /// Returns where the earlier content is.
     pub fn install(&self, snapshot_id: &str, node: &str) -> anyhow::Result<Option<PathBuf>> {
+        if self.is_file() {
+            return self.install_file(snapshot_id);
+        }
         if let Some(excludes) = &self.excludes {
             return self.exchange(snapshot_id, &[PathBuf::new()], excludes);
         }

@@ -23,6 +23,7 @@ mod recover;
 mod recover_static;
 mod restore;
 mod retire;
+mod single_file;
 mod stage;
 mod start;
 mod static_volume;

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::capture;
 use crate::freezer::{Frozen, PodCgroup, Writers};
+use crate::single_file::{self, FileKey};
 use crate::stage::entry::{Activity, unless_gone};
 use crate::stage::{self, Pass, Stage};
 use crate::static_volume::excludes::Excludes;
@@ -127,8 +128,15 @@ impl LocalCopy {
         Ok(data)
     }
 
-    pub(crate) fn upload(mut self, restic: &Restic, agent_dir: &Path) -> anyhow::Result<()> {
+    /// `key` is that of a single file.
+    pub(crate) fn upload(
+        mut self,
+        restic: &Restic,
+        agent_dir: &Path,
+        key: Option<&FileKey>,
+    ) -> anyhow::Result<()> {
         self.data()?;
+        let encrypted = key.map(|key| key.encrypt(&self.directory)).transpose()?;
         self.snapshot.cluster.clone_from(&restic.repository.cluster);
         let mut options = Vec::from(self.snapshot.arguments());
         options.extend(
@@ -140,10 +148,11 @@ impl LocalCopy {
         arguments.extend(options.iter().map(String::as_str));
         restic.call(&Call {
             arguments: &arguments,
-            directory: Some(&self.directory),
+            directory: Some(encrypted.as_ref().unwrap_or(&self.directory)),
             writes_to: restic.shared_disk(&self.directory),
             ..Call::default()
         })?;
+        encrypted.map(fs::remove_dir_all).transpose()?;
         self.upload = Upload::Done;
         Ok(self.save(agent_dir)?)
     }
@@ -256,9 +265,8 @@ impl CopyRun {
 
         let id = crate::fetch::checked(&update.id)?;
         let directory = work.join(format!("update-{id}-{}", volume.name));
-        let stage = Stage::plan(&original, &directory.join(DATA), &excludes, &|_| {
-            Activity::InUse
-        })?;
+        let target = single_file::path_in(&directory, volume);
+        let stage = Stage::plan(&original, &target, &excludes, &|_| Activity::InUse)?;
         let common = Snapshot {
             time: update.time,
             run: id.to_owned(),
@@ -275,7 +283,7 @@ impl CopyRun {
             upload: *upload,
         };
         copy.save(&agent_dir)?;
-        disk::create_dir(&copy.directory, disk::PRIVATE_DIRECTORY)?;
+        disk::create_dir(&target.with_file_name(""), disk::PRIVATE_DIRECTORY)?;
         Ok((copy, stage))
     }
 

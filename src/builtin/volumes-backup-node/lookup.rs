@@ -98,6 +98,13 @@ impl TaskRun<'_> {
             return blocking(move || Ok(Directory::new(&name, &path))).await;
         };
         self.check_is_unused(destination).await?;
+        if let Some(key) = self.worker.key_for(&volume).await? {
+            return blocking(move || {
+                sampan_util::fstab::check_volume(&path)?;
+                Directory::new(&name, &path).single_file(key)
+            })
+            .await;
+        }
         let excludes = self
             .spared(&volume, |volume| {
                 sampan_util::fstab::check_volume(&volume.path)?;

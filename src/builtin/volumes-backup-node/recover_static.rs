@@ -13,13 +13,14 @@ use sampan_types::backup::RECOVER_IN_USE;
 use sampan_types::keys::RECOVER;
 use sampan_util::disk;
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::plan::restore;
-use sampan_volumes_backup_core::task::{Captured, Outcome};
+use sampan_volumes_backup_core::plan::{PlanError, restore};
+use sampan_volumes_backup_core::task::{Captured, Extent, Outcome};
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::restic::Restic;
 
 use crate::TaskRun;
 use crate::fetch::Directory;
+use crate::single_file::FileKey;
 use crate::static_volume::content::{self, Content};
 use crate::static_volume::excludes::{self, Excludes};
 
@@ -55,11 +56,12 @@ impl TaskRun<'_> {
         let settings = self.worker.settings.clone();
         let recovered = async {
             let restic = self.restic().await?;
+            let key = self.worker.key_for(&volume).await?;
             blocking(move || {
                 if is_in_use {
                     return check_has_survived(&restic, &volume).map(|()| None);
                 }
-                fill(&restic, &settings, &outer, at, may_be_empty).map(Some)
+                fill(&restic, &settings, &outer, key, at, may_be_empty).map(Some)
             })
             .await
         };
@@ -83,7 +85,7 @@ fn without_nested(mut outer: Volume, nested: &[PathBuf]) -> anyhow::Result<Volum
             path: path.clone(),
             ..outer.clone()
         };
-        if disk::is_dir(path)? && !Content::of(&inner, UNIX_EPOCH)?.is_empty() {
+        if !content::is_empty(&inner)? {
             excludes::add(&mut outer, path);
         }
     }
@@ -92,7 +94,10 @@ fn without_nested(mut outer: Volume, nested: &[PathBuf]) -> anyhow::Result<Volum
 
 /// Whether the directory has other files than those of a recovery that a crash has interrupted.
 pub(crate) fn has_own_files(volume: &Volume) -> anyhow::Result<bool> {
-    // A hostPath may be a single file or a socket, which no snapshot holds.
+    if volume.is_file() {
+        return Ok(!content::is_empty(volume)?);
+    }
+    // Any other hostPath may be a single file or a socket too, which no snapshot holds.
     if disk::metadata(&volume.path)?.is_some_and(|found| !found.is_dir()) {
         return Ok(true);
     }
@@ -109,8 +114,9 @@ fn check_has_survived(restic: &Restic, volume: &Volume) -> anyhow::Result<()> {
     let Some(last) = own.rfind(|snapshot| snapshot.volume == volume.name) else {
         return Ok(());
     };
+    // Editors replace a single file and change its size. Its position tells whether it is older.
     anyhow::ensure!(
-        Content::of(volume, SystemTime::from(last.time))?.resembles(last),
+        volume.is_file() || Content::of(volume, SystemTime::from(last.time))?.resembles(last),
         "{} lacks the data of snapshot {} of {:.0}, or its disk is not mounted",
         volume.path.display(),
         last.short_id(),
@@ -124,6 +130,7 @@ fn fill(
     restic: &Restic,
     settings: &Settings,
     volume: &Volume,
+    key: Option<FileKey>,
     at: Option<Timestamp>,
     may_be_empty: bool,
 ) -> anyhow::Result<Captured> {
@@ -138,12 +145,21 @@ fn fill(
     };
 
     content::check_is_no_bare_mount_point(volume)?;
-    disk::create_dir(&volume.path, disk::EXECUTABLE)?;
-    let excludes = Excludes::of(volume, settings, restic.repository.directory())?;
-    let directory = Directory::new(&volume.name, &volume.path).in_place(excludes)?;
-    directory
-        .fill(restic, volume, snapshot)
-        .with_context(|| format!("cannot restore {}", volume.path.display()))?;
+    let filled = if let Some(key) = key {
+        let file = Directory::new(&volume.name, &volume.path).single_file(key)?;
+        let fetched = file.fetch(restic, snapshot, &Extent::default());
+        fetched.and_then(|_| file.install(&snapshot.id, &volume.node).map(drop))
+    } else {
+        anyhow::ensure!(
+            !snapshot.is_file,
+            PlanError::SnapshotOfFile(snapshot.short_id().to_owned())
+        );
+        disk::create_dir(&volume.path, disk::EXECUTABLE)?;
+        let excludes = Excludes::of(volume, settings, restic.repository.directory())?;
+        let directory = Directory::new(&volume.name, &volume.path).in_place(excludes)?;
+        directory.fill(restic, volume, snapshot)
+    };
+    filled.with_context(|| format!("cannot restore {}", volume.path.display()))?;
     Ok(Captured {
         snapshot: snapshot.clone(),
         ..Captured::default()

@@ -6,6 +6,7 @@ use sampan_client::ObjectKey;
 use sampan_types::inventory::DirectoryPosition;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::overlap::{self, Overlap};
+use sampan_volumes_backup_core::plan::PlanError;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::task::{Destination, Extent, Outcome};
 use sampan_volumes_backup_core::update::record::ImageRecord;
@@ -64,6 +65,14 @@ impl TaskRun<'_> {
     ) -> anyhow::Result<Outcome> {
         let restic = self.restic().await?;
         let directory = self.directory(&destination).await?;
+        anyhow::ensure!(
+            !snapshot.is_file || directory.is_file(),
+            PlanError::SnapshotOfFile(snapshot.short_id().to_owned())
+        );
+        anyhow::ensure!(
+            !directory.is_file() || extent.path.is_none(),
+            "the volume is a single file, so it has no path inside"
+        );
         Ok(Outcome {
             damage: blocking(move || directory.fetch(&restic, &snapshot, &extent)).await?,
             ..Outcome::default()
@@ -127,6 +136,9 @@ impl TaskRun<'_> {
     }
 
     async fn tidy_directory(&self, volume: Volume) {
+        if volume.is_file() {
+            return;
+        }
         let name = volume.name.clone();
         let agent_dir = self.worker.settings.agent_dir();
         let tidied = blocking(move || {

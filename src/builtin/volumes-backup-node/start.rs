@@ -62,7 +62,7 @@ impl TaskRun<'_> {
     }
 }
 
-/// Whether the last backup has counted more than the directory's own blocks.
+/// Whether the last backup has counted more than the volume's own blocks.
 fn may_have_had_files(volume: &Volume) -> Result<bool, disk::Error> {
     let own = disk::metadata(&volume.path)?.map_or(0, |found| found.blocks() * 512);
     Ok(volume.status().bytes > Some(own))
@@ -79,7 +79,7 @@ fn record_behind(
     if content::is_empty(volume)? {
         content::check_is_mounted(volume)?;
     }
-    if !disk::exists(&volume.path)? {
+    if !volume.is_file() && !disk::exists(&volume.path)? {
         // The kubelet is about to create it.
         disk::create_dir(&volume.path, disk::EXECUTABLE)?;
     }

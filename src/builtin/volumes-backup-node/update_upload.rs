@@ -130,6 +130,10 @@ impl Worker {
         };
         await_own_identity(&run.client).await;
         let restic = run.restic().await?;
-        blocking(move || copy.upload(&restic, &agent_dir)).await
+        let mut key = None;
+        if copy.snapshot.is_file {
+            key = Some(self.file_key(namespace).await?);
+        }
+        blocking(move || copy.upload(&restic, &agent_dir, key.as_ref())).await
     }
 }

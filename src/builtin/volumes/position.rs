@@ -101,10 +101,14 @@ fn find(directory: &Path, spare: Option<&Path>) -> Option<(PathBuf, Record)> {
 /// Whether an entry of the directory was last modified before `file` was, or that cannot be told.
 fn has_entry_from_before(directory: &Path, file: &Path) -> bool {
     let modified = |path: &Path| disk::entry(path).ok()??.modified().ok();
+    let recorded = modified(file);
+    // Editors replace a volume that is a single file.
+    if matches!(disk::is_file(directory), Ok(true)) {
+        return modified(directory) < recorded;
+    }
     let Ok(Some(entries)) = disk::list(directory) else {
         return true;
     };
-    let recorded = modified(file);
     entries.iter().any(|entry| modified(entry) < recorded)
 }
 

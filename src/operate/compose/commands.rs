@@ -8,6 +8,7 @@ mod api;
 mod attach;
 mod changes;
 mod copy_back;
+mod data_files;
 mod docker;
 mod docker_images;
 mod docker_volumes;

@@ -69,6 +69,8 @@ pub struct Facts {
     pub paths: BTreeMap<PathBuf, PathKind>,
     /// The files at each path whose content was asked for, if all are regular, readable and within the limits.
     pub contents: BTreeMap<PathBuf, Vec<FileContent>>,
+    /// The files in the project's directory that are volumes if a service writes them.
+    pub data_files: BTreeSet<PathBuf>,
     pub cluster: Option<ClusterFacts>,
 }
 
@@ -254,6 +256,20 @@ pub struct Claim {
     pub replicate: bool,
 }
 
+impl Claim {
+    /// The path of a bind mount that is a single file.
+    pub(crate) fn file(&self) -> Option<&PathBuf> {
+        match (&self.source, &self.volume) {
+            (ClaimSource::Bind { path }, Some(volume))
+                if volume["spec"]["hostPath"]["type"] == "File" =>
+            {
+                Some(path)
+            }
+            _ => None,
+        }
+    }
+}
+
 /// What a claim replaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimSource {
@@ -261,7 +277,7 @@ pub enum ClaimSource {
     Named { docker_name: String, external: bool },
     /// An anonymous volume, or an image's `VOLUME`.
     Anonymous { service: String, target: String },
-    /// A directory of the home node.
+    /// A directory or file of the home node.
     Bind { path: PathBuf },
 }
 

@@ -147,8 +147,9 @@ impl Operator {
         let Some(home) = home.filter(|_| journey.files.is_some()) else {
             return Ok(None);
         };
+        let ignored = [journey.left_behind, &journey.single_file_paths()].concat();
         let report = self
-            .compare_files(&journey.record_on(home), journey.left_behind)
+            .compare_files(&journey.record_on(home), &ignored)
             .await?;
         let kinds = [
             ("the changes to", report.conflicts),
@@ -166,6 +167,9 @@ impl Operator {
         journey: &Journey<'_>,
         sources: &MovePlan,
     ) -> anyhow::Result<()> {
+        if !journey.single_files.is_empty() {
+            self.run(journey.to, Action::version_probe()).await?;
+        }
         let arriving = |volume: &Volume, bytes: u64, may_have_files: bool| ArrivingVolume {
             destination: moving_destination(volume),
             bytes,
@@ -220,7 +224,7 @@ impl Operator {
         let kept = SomePaths::of(kept.unwrap_or_default());
         self.store_files(&record, &files).await?;
 
-        let compared = self.compare_files(&record, &[]).await.and_then(|report| {
+        let compared = self.compare_files(&record, &journey.single_file_paths()).await.and_then(|report| {
             let changed = report.conflicts;
             anyhow::ensure!(
                 changed.is_empty(),

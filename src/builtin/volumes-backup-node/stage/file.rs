@@ -88,7 +88,7 @@ impl Copier {
     }
 
     /// `source` is followed, `target` is not.
-    pub(super) fn copy_attributes(
+    pub(crate) fn copy_attributes(
         &mut self,
         source: &Path,
         metadata: &Metadata,

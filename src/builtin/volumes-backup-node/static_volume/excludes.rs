@@ -105,6 +105,14 @@ impl Excludes {
             "{} is among Sampan's own files, which nodes must not read",
             root.display()
         );
+        if volume.is_file() {
+            anyhow::ensure!(
+                disk::is_file(&root)?,
+                "{} is no longer a file",
+                root.display()
+            );
+            return Ok(excludes);
+        }
         anyhow::ensure!(
             disk::is_dir(&root)? && root.parent().is_some(),
             "{} is not a directory of data",

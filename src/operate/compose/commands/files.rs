@@ -25,7 +25,8 @@ pub(super) struct SavedFiles {
 /// The files that were read, and then the secrets and the mounts in the project's directory. `plan` has all services.
 pub(super) fn select(project: &Project, plan: &Plan, options: &Options) -> FileSelection {
     let volumes = Vec::from_iter(plan.claims.iter().filter_map(|claim| match &claim.source {
-        ClaimSource::Bind { path } => Some(path.clone()),
+        // A single file is recorded too, for the time until it has a snapshot.
+        ClaimSource::Bind { path } if claim.file().is_none() => Some(path.clone()),
         _ => None,
     }));
 
@@ -122,7 +123,10 @@ impl Session {
             return saved;
         }
 
-        let sources = selection.sources.clone();
+        // The summary has these among the volumes.
+        let is_volume = |path: &PathBuf| plan.claims.iter().any(|claim| claim.file() == Some(path));
+        let mut sources = selection.sources.clone();
+        sources.retain(|path| !is_volume(path));
         let reading = match local_node(survey) {
             Some(node) => {
                 let saved = self
@@ -144,7 +148,7 @@ impl Session {
             }
         };
 
-        for path in &reading.files.sources {
+        for path in reading.files.sources.iter().filter(|path| !is_volume(path)) {
             match saved.left_out.get_mut(path) {
                 Some(reason) if !survey.is_at_home() => {
                     "the app mounts the copy on the project's node, whose changes only an `up` there saves"
@@ -156,7 +160,10 @@ impl Session {
                 }
             }
         }
-        let omitted = reading.omitted.into_iter();
+        let omitted = reading
+            .omitted
+            .into_iter()
+            .filter(|(path, _)| !is_volume(path));
         saved
             .left_out
             .extend(omitted.map(|(path, omission)| (path, omission.to_string())));

@@ -158,7 +158,7 @@ fn conflicts(plan: &Plan, directories: &[MountedDirectory], unused: &[&str]) -> 
 }
 
 /// What a Pod or a workload mounts without a claim, other than the whole machine.
-fn host_paths(object: &Value) -> Vec<&Path> {
+pub(super) fn host_paths(object: &Value) -> Vec<&Path> {
     let volumes = pod_spec(object).list("volumes").iter();
     let paths = volumes.map(|volume| Path::new(volume.text("hostPath.path")));
     paths.filter(|path| path.parent().is_some()).collect()

@@ -141,6 +141,7 @@ impl Session {
         }
         self.record_versions(&survey.record, project, &facts.images)
             .await?;
+        self.provide_file_key(&plan, &survey).await?;
         self.create_claims(&plan, &survey, &steps.copies, &steps.copy_users)
             .await?;
         self.warn_of_newer_data(project, &plan, &survey).await;
@@ -177,7 +178,10 @@ impl Session {
             .inspect_images(project, survey, options.pull, options.dry_run)
             .await?;
 
+        facts.data_files = self.data_files(project, survey, &facts, options).await?;
+
         let mut plan = facts::plan(project, &survey.options, &facts)?;
+        self.warn_of_unclaimed_files(project, &plan, &facts);
         for warning in &plan.warnings {
             self.warn(&warning.to_string());
         }

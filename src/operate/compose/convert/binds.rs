@@ -114,6 +114,7 @@ impl Bind {
             _ if self.is_left_out(context) => Some("you left it out"),
             _ if !self.is_written => Some(LeftOut::ONLY_READ),
             _ if self.propagates => Some("other file systems are mounted in it"),
+            _ if context.facts.data_files.contains(&self.path) => None,
             Some(PathKind::File) => Some(LeftOut::SINGLE_FILE),
             Some(PathKind::Special) => Some("it is a socket or device"),
             None if looks_like_file => {

@@ -130,6 +130,15 @@ impl<'a> Storage<'a> {
         if bind.kind(context) == Some(PathKind::Missing) && !bind.creates_path && !is_claimed {
             mount.refuse(format!("{shown} does not exist"));
         }
+        if bind.kind(context) == Some(PathKind::Missing)
+            && context.facts.data_files.contains(&bind.path)
+        {
+            mount.refuse(format!(
+                "the file {shown} is gone. `sampan volume restore {} -n {}` brings it back; to start without its data, create an empty one",
+                binds::claim_name(&bind.path),
+                context.namespace
+            ));
+        }
         let inner = self
             .layout
             .existing
@@ -146,7 +155,8 @@ impl<'a> Storage<'a> {
 
         Some(match self.layout.backing(context, bind) {
             Backing::Claim(root) => {
-                if !context.options.replicated {
+                // Only a directory can be replicated.
+                if !context.options.replicated || is_file(context, &root) {
                     draft.pins.insert(format!("mounts {shown}"));
                 }
                 if bind.is_left_out(context) {
@@ -272,7 +282,12 @@ fn new_claim(context: &Context, source: ClaimSource, creates_path: bool) -> Clai
     }
 }
 
-/// Returns the PersistentVolume that brings a directory of the home node into the backups.
+fn is_file(context: &Context, path: &Path) -> bool {
+    context.facts.data_files.contains(path)
+        || context.facts.paths.get(path) == Some(&PathKind::File)
+}
+
+/// Returns the PersistentVolume that brings a directory or file of the home node into the backups.
 fn static_volume(context: &Context, claim: &str, path: &Path, creates_path: bool) -> Value {
     let excluded = context
         .options
@@ -288,13 +303,20 @@ fn static_volume(context: &Context, claim: &str, path: &Path, creates_path: bool
         keys::BACKUP: "true",
         keys::BACKUP_EXCLUDE: (!excluded.is_empty()).then(|| excluded.join("\n")),
     });
+    let kind = if is_file(context, path) {
+        "File"
+    } else if creates_path {
+        "DirectoryOrCreate"
+    } else {
+        "Directory"
+    };
     volume["spec"] = json!({
         "accessModes": ["ReadWriteOnce"],
         "capacity": {"storage": NOMINAL_SIZE},
         "claimRef": {"namespace": context.namespace, "name": claim},
         "hostPath": {
             "path": path.to_string_lossy(),
-            "type": if creates_path { "DirectoryOrCreate" } else { "Directory" },
+            "type": kind,
         },
         "nodeAffinity": {"required": {"nodeSelectorTerms": [placement::home_term(context)]}},
         "persistentVolumeReclaimPolicy": "Retain",

@@ -112,3 +112,20 @@ fn only_the_first_up_warns_of_files_outside_volumes() {
     let warnings = case.plan().warnings;
     assert!(!format!("{warnings:?}").contains("outside its volumes"));
 }
+
+#[test]
+fn a_file_that_the_app_writes_is_a_volume_that_stays_at_home() {
+    let mut case = Case::web("volumes: ['./app.db:/app.db', './motd:/motd:ro']")
+        .file("/srv/app/app.db", "")
+        .file("/srv/app/motd", "")
+        .replicated();
+    case.facts.data_files = case.facts.paths.keys().cloned().collect();
+    let plan = case.plan();
+    let [claim] = &plan.claims[..] else {
+        panic!("{:?}", claims(&plan));
+    };
+    assert_eq!(claim.file(), Some(&"/srv/app/app.db".into()));
+    assert!(!claim.replicate);
+    let expected = json!({"name": claim.name, "mountPath": "/app.db"});
+    assert_eq!(container(&plan, "web")["volumeMounts"][0], expected);
+}

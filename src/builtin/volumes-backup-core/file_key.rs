@@ -1,0 +1,60 @@
+//! The key that encrypts the snapshots of a project's single files.
+//!
+//! Such a file often holds passwords, and every node can read the repository. The key is a Secret in `kube-system` that only the
+//! file's node may read. It outlasts the project, as the snapshots do.
+
+use k8s_openapi::api::core::v1::Secret;
+use sampan_client::{Client, Error};
+use sampan_volumes::SYSTEM_NAMESPACE;
+use serde_json::{Value, json};
+
+use crate::project_files::{NAME_PREFIX, permissions};
+use crate::random_id;
+
+const ENTRY: &str = "passphrase";
+
+#[derive(Debug, thiserror::Error)]
+pub enum FileKeyError {
+    #[error(
+        "cannot read the key of the project's single files, which `sampan compose up` provides: {0}"
+    )]
+    Api(#[from] Error),
+    #[error("the Secret {SYSTEM_NAMESPACE}/{0} has no key")]
+    Damaged(String),
+}
+
+/// The name of the Secret, and of its Role and RoleBinding.
+pub fn name(project: &str) -> String {
+    format!("{NAME_PREFIX}{project}.key")
+}
+
+/// The Secret with a new key of 256 bits.
+pub fn generate(project: &str) -> Secret {
+    let passphrase = String::from_iter(std::iter::repeat_with(random_id).take(4));
+    let mut secret = Secret {
+        string_data: Some([(ENTRY.to_owned(), passphrase)].into()),
+        immutable: Some(true),
+        ..Secret::default()
+    };
+    secret.metadata.namespace = Some(SYSTEM_NAMESPACE.to_owned());
+    secret.metadata.name = Some(name(project));
+    secret
+}
+
+/// The Role and RoleBinding that let these nodes read the key. They go with the project's Namespace.
+pub fn access(project: &str, namespace_uid: &str, nodes: &[&str]) -> [Value; 2] {
+    let owner =
+        json!({"apiVersion": "v1", "kind": "Namespace", "name": project, "uid": namespace_uid});
+    let metadata =
+        json!({"name": name(project), "namespace": SYSTEM_NAMESPACE, "ownerReferences": [owner]});
+    permissions(&metadata, nodes)
+}
+
+/// The project's passphrase.
+pub async fn load(client: &Client, project: &str) -> Result<String, FileKeyError> {
+    let secret: Secret = client.get(Some(SYSTEM_NAMESPACE), &name(project)).await?;
+    let entry = secret.data.unwrap_or_default().remove(ENTRY);
+    let text = entry.and_then(|bytes| String::from_utf8(bytes.0).ok());
+    text.filter(|text| !text.is_empty())
+        .ok_or_else(|| FileKeyError::Damaged(name(project)))
+}

@@ -1,0 +1,99 @@
+//! Restores a volume that is a single file.
+
+use std::fs;
+use std::path::PathBuf;
+
+use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+use sampan_util::disk;
+use sampan_volumes::REPLACED;
+use sampan_volumes_backup_core::DATA;
+
+use super::Directory;
+use crate::single_file::{FileKey, PLAIN};
+
+impl Directory {
+    pub(crate) fn single_file(mut self, key: FileKey) -> anyhow::Result<Self> {
+        let work = self.path.with_file_name(WORK_DIRECTORY);
+        disk::create_dir(&self.path.with_file_name(""), disk::EXECUTABLE)?;
+        for directory in [&work, &work.join(REPLACED)] {
+            disk::create_dir(directory, disk::PRIVATE_DIRECTORY)?;
+            // Another Pod may have the parent mounted, and have planted a link.
+            anyhow::ensure!(
+                disk::entry(directory)?.is_some_and(|entry| entry.is_dir()),
+                "{} is a symbolic link; remove it",
+                directory.display()
+            );
+        }
+        self.key = Some(key);
+        Ok(self)
+    }
+
+    pub(crate) fn is_file(&self) -> bool {
+        self.key.is_some()
+    }
+
+    /// Returns the directory that has the earlier file. No Pod may run, because its mount would stay on that.
+    pub(super) fn install_file(&self, snapshot_id: &str) -> anyhow::Result<Option<PathBuf>> {
+        let source = self.fetched(snapshot_id)?.join(DATA).join(PLAIN);
+        if !disk::exists(&source)? {
+            // A crash came between the rename and its report.
+            return Ok(None);
+        }
+
+        let mut replaced = None;
+        if self.exists()? {
+            let parent = self.path.with_file_name(WORK_DIRECTORY).join(REPLACED);
+            let aside = parent.join(self.aside().file_name().unwrap_or_default());
+            disk::create_dir(&aside, disk::PRIVATE_DIRECTORY)?;
+            disk::sync_parent(&aside)?;
+            fs::rename(&self.path, aside.join(&self.name))?;
+            disk::sync_parent(&aside.join(&self.name))?;
+            replaced = Some(aside);
+        }
+        fs::rename(source, &self.path)?;
+        disk::sync_parent(&self.path)?;
+        Ok(replaced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use sampan_data_dir::Scratch;
+
+    use super::*;
+
+    #[test]
+    fn a_file_comes_back_only_with_its_key_and_the_present_one_is_kept() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-file").unwrap();
+        let copy = scratch.path.join("copy");
+        let original = copy.join(DATA).join(PLAIN);
+        fs::create_dir_all(copy.join(DATA)).unwrap();
+        fs::write(&original, "a password").unwrap();
+        fs::set_permissions(&original, fs::Permissions::from_mode(0o640)).unwrap();
+        let key = FileKey("key".to_owned());
+        let upload = key.encrypt(&copy).unwrap();
+        for file in disk::list(&upload.join(DATA)).unwrap().unwrap() {
+            assert!(!String::from_utf8_lossy(&fs::read(file).unwrap()).contains("password"));
+        }
+
+        let path = scratch.path.join("app.db");
+        fs::write(&path, "later").unwrap();
+        let directory = Directory::new("pv", &path)
+            .single_file(key.clone())
+            .unwrap();
+        let download = directory.work("incoming").join("ab");
+        fs::create_dir(directory.work("incoming")).unwrap();
+        fs::rename(upload, &download).unwrap();
+        assert!(FileKey("other".to_owned()).decrypt(&download).is_err());
+        key.decrypt(&download).unwrap();
+
+        let aside = directory.install("ab", "pi").unwrap().unwrap();
+        assert_eq!(directory.install("ab", "pi").unwrap(), None);
+        assert_eq!(fs::read_to_string(&path).unwrap(), "a password");
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+        assert_eq!(fs::read_to_string(aside.join("app.db")).unwrap(), "later");
+    }
+}

@@ -1,0 +1,93 @@
+//! A volume that is a single file. Its copies are directories with that one file, which is encrypted in the repository.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use sampan_util::disk;
+use sampan_volumes_backup_core::{DATA, Volume, file_key};
+
+use crate::Worker;
+use crate::stage::entry::unless_gone;
+use crate::stage::file::Copier;
+
+/// The file's name in a copy on its node.
+pub(crate) const PLAIN: &str = "file";
+/// Its name in a snapshot.
+const ENCRYPTED: &str = "file.age";
+/// The passphrase is random, so nothing is gained by making a guess expensive.
+const WORK_FACTOR: u8 = 10;
+
+/// A project's [`file_key`].
+#[derive(Clone)]
+pub(crate) struct FileKey(pub(crate) String);
+
+impl Worker {
+    /// Only the node itself may read it.
+    pub(crate) async fn file_key(&self, project: &str) -> anyhow::Result<FileKey> {
+        Ok(FileKey(file_key::load(&self.node_client, project).await?))
+    }
+
+    /// `None` for a directory.
+    pub(crate) async fn key_for(&self, volume: &Volume) -> anyhow::Result<Option<FileKey>> {
+        if !volume.is_file() {
+            return Ok(None);
+        }
+        Ok(Some(self.file_key(&volume.claim.namespace).await?))
+    }
+}
+
+/// Where a volume is copied to in the directory `copy`.
+pub(crate) fn path_in(copy: &Path, volume: &Volume) -> PathBuf {
+    let data = copy.join(DATA);
+    if volume.is_file() {
+        data.join(PLAIN)
+    } else {
+        data
+    }
+}
+
+impl FileKey {
+    /// Returns a directory inside `copy` that is like it, but has the file encrypted. Blocking.
+    pub(crate) fn encrypt(&self, copy: &Path) -> io::Result<PathBuf> {
+        let upload = copy.join("encrypted");
+        unless_gone(fs::remove_dir_all(&upload))?;
+        disk::create_dir(&upload.join(DATA), disk::PRIVATE_DIRECTORY)?;
+        let source = copy.join(DATA).join(PLAIN);
+        let target = upload.join(DATA).join(ENCRYPTED);
+
+        let mut recipient = age::scrypt::Recipient::new(self.0.as_str().into());
+        recipient.set_work_factor(WORK_FACTOR);
+        let encryptor = age::Encryptor::with_recipients(std::iter::once(&recipient as _));
+        let mut output = encryptor
+            .map_err(io::Error::other)?
+            .wrap_output(File::create_new(&target)?)?;
+        io::copy(&mut File::open(&source)?, &mut output)?;
+        output.finish()?;
+        Copier::default().copy_attributes(&source, &source.metadata()?, &target)?;
+        Ok(upload)
+    }
+
+    /// Decrypts the file in a downloaded snapshot. Blocking.
+    pub(crate) fn decrypt(&self, download: &Path) -> anyhow::Result<()> {
+        let source = download.join(DATA).join(ENCRYPTED);
+        let target = download.join(DATA).join(PLAIN);
+        // Every node can write a snapshot, and so plant a link.
+        let metadata = disk::entry(&source)?.filter(fs::Metadata::is_file);
+        let metadata =
+            metadata.context("the snapshot is of a directory, and this volume is a single file")?;
+
+        let mut identity = age::scrypt::Identity::new(self.0.as_str().into());
+        identity.set_max_work_factor(WORK_FACTOR);
+        let mut input = age::Decryptor::new_buffered(BufReader::new(File::open(&source)?))
+            .and_then(|decryptor| decryptor.decrypt(std::iter::once(&identity as _)))
+            .context("the project's key does not open the snapshot")?;
+        let mut output = File::create_new(&target)?;
+        io::copy(&mut input, &mut output)?;
+        Copier::default().copy_attributes(&source, &metadata, &target)?;
+        output.sync_all()?;
+        fs::remove_file(source)?;
+        Ok(disk::sync_parent(&target)?)
+    }
+}

@@ -1,0 +1,76 @@
+//! Decides which of the single files that a project mounts become volumes.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use sampan_volumes_backup_commands::file_title;
+
+use super::error::{CommandError, Result};
+use super::facts::Survey;
+use super::originals::host_paths;
+use super::record::resolved;
+use super::{Session, UpOptions};
+use crate::model::Project;
+use crate::plan::{Facts, LeftOut, PathKind, Plan};
+
+/// The files that lie in the project's directory, and are reached through no link that leaves it.
+fn own_files<'a>(project: &'a Project, facts: &'a Facts) -> impl Iterator<Item = &'a PathBuf> {
+    let directory = resolved(&project.directory);
+    let files = facts
+        .paths
+        .iter()
+        .filter(|(_, kind)| **kind == PathKind::File);
+    files.map(|(path, _)| path).filter(move |path| {
+        path.starts_with(&project.directory) && resolved(path).starts_with(&directory)
+    })
+}
+
+impl Session {
+    /// See [`Facts::data_files`]. A file that a deployed service mounts by its path stays so, since a claim would replace the Pod.
+    pub(super) async fn data_files(
+        &self,
+        project: &Project,
+        survey: &Survey,
+        facts: &Facts,
+        options: &UpOptions,
+    ) -> Result<BTreeSet<PathBuf>> {
+        let volumes = self.volumes(&survey.claims).await?.into_iter();
+        let mut files = BTreeSet::from_iter(
+            volumes
+                .filter(|volume| volume.is_file())
+                .map(|volume| volume.path),
+        );
+        if survey.is_at_home() {
+            let deployed = self.workloads().await?;
+            let by_path = Vec::from_iter(deployed.iter().flat_map(host_paths));
+            let is_free =
+                |path: &&PathBuf| options.force_recreate || !by_path.contains(&path.as_path());
+            files.extend(own_files(project, facts).filter(is_free).cloned());
+        }
+        Ok(files)
+    }
+
+    /// Names the written files that get no snapshots only because their services are deployed without a claim for them.
+    pub(super) fn warn_of_unclaimed_files(&self, project: &Project, plan: &Plan, facts: &Facts) {
+        let is_written = |path: &Path| {
+            let mut left_out = plan.left_out.iter();
+            left_out.any(|entry| entry.path == path && entry.reason == LeftOut::SINGLE_FILE)
+        };
+        for path in own_files(project, facts).filter(|path| is_written(path)) {
+            self.warn(&format!(
+                "backups lack what the app writes to {}; `sampan compose up --force-recreate` on the project's node changes that",
+                file_title(&project.directory, path)
+            ));
+        }
+    }
+
+    /// Lets the project's node encrypt the snapshots of the plan's single files.
+    pub(super) async fn provide_file_key(&self, plan: &Plan, survey: &Survey) -> Result<()> {
+        let has_files = plan.claims.iter().any(|claim| claim.file().is_some());
+        let Some(home) = survey.options.home_node.as_deref().filter(|_| has_files) else {
+            return Ok(());
+        };
+        let shared = self.operator.share_file_key(&self.namespace, &[home]).await;
+        shared.map_err(|error| CommandError::Volumes(error.into()))
+    }
+}

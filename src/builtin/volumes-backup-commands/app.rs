@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use jiff::Timestamp;
+use sampan_client::nodes::annotation;
 use sampan_client::{ListParams, ObjectKey};
 use sampan_types::app::AppKind;
+use sampan_types::keys;
+use sampan_util::text::one_line;
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Copies;
@@ -106,8 +109,17 @@ impl Operator {
         Ok((captured, errors))
     }
 
-    /// The app's claims that backups cover. Names the others.
-    async fn targets(&self, app: &AppContents, included: &[String]) -> anyhow::Result<Vec<Target>> {
+    /// The app's claims that backups cover. Names all that they leave out.
+    pub async fn targets(
+        &self,
+        app: &AppContents,
+        included: &[String],
+    ) -> anyhow::Result<Vec<Target>> {
+        for path in &app.host_paths {
+            self.console.note(&format!(
+                "{path} is left out, because backups lack what the app writes there."
+            ));
+        }
         let volumes = self.volumes().await?;
         let mut targets = Vec::new();
         for key in app.claim_keys() {
@@ -130,7 +142,19 @@ impl Operator {
                     leave("it has opted out of backups")
                 }
                 None if is_bound => leave("backups do not cover it; see `sampan volume list`"),
-                found => targets.push((key, found.map(|(volume, _)| volume.clone()))),
+                found => {
+                    let metadata = found.map(|(volume, _)| &volume.object.metadata);
+                    if let Some(patterns) =
+                        metadata.and_then(|metadata| annotation(metadata, keys::BACKUP_EXCLUDE))
+                    {
+                        let title = &app.claims[&key.name];
+                        self.console.note(&format!(
+                            "These parts of {title} are left out: {}",
+                            one_line(patterns)
+                        ));
+                    }
+                    targets.push((key, found.map(|(volume, _)| volume.clone())));
+                }
             }
         }
         Ok(targets)
@@ -152,6 +176,7 @@ impl Operator {
         let mut included = request.included.clone();
         if let Some((claim, _)) = &request.part {
             scope.claims.retain(|name, _| *name == claim.name);
+            scope.host_paths.clear();
             included = vec![claim.name.clone()];
         }
         let mut targets = self.targets(&scope, &included).await?;

@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use sampan_api::json::Json as _;
 use sampan_client::{ObjectKey, pod};
+use sampan_util::text::one_line;
 use sampan_volumes::local_storage::is_ours;
 use sampan_volumes::static_volume::NotCovered;
 use sampan_volumes::{claim_name, static_volume};
+use serde_json::Value;
 
 use crate::schedule::Frequency;
+use crate::update::workload::{CONTAINER_LISTS, pod_spec};
 
 /// What Pods mount from here is the state of the system, not their data.
 const SYSTEM_PATHS: [&str; 7] = [
@@ -68,6 +72,28 @@ pub fn uncovered(
         .collect()
 }
 
+fn is_system(path: &str, kind: Option<&str>) -> bool {
+    let path = Path::new(path);
+    // Desktops mount removable disks below /run/media.
+    matches!(kind, Some("Socket" | "CharDevice"))
+        || (SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
+            && !path.starts_with("/run/media"))
+}
+
+/// The host paths to which a workload can write data without a claim.
+pub(crate) fn written_host_paths(workload: &Value) -> impl Iterator<Item = String> {
+    let spec = pod_spec(workload);
+    spec.list("volumes").iter().filter_map(move |volume| {
+        let path = volume.at("hostPath.path").as_str()?;
+        let containers = CONTAINER_LISTS.iter().flat_map(|list| spec.list(list));
+        let mut mounts = containers.flat_map(|container| container.list("volumeMounts"));
+        let is_written =
+            mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true);
+        (is_written && !is_system(path, volume.at("hostPath.type").as_str()))
+            .then(|| one_line(path))
+    })
+}
+
 fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
     let (spec, namespace) = (pod::spec(pod), pod::namespace(pod));
     spec.volumes.iter().flatten().filter_map(move |volume| {
@@ -79,11 +105,7 @@ fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
         let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
         let is_writable =
             mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true));
-        let path = Path::new(&source.path);
-        // Desktops mount removable disks below /run/media.
-        let is_system = matches!(source.type_.as_deref(), Some("Socket" | "CharDevice"))
-            || (SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
-                && !path.starts_with("/run/media"));
+        let is_system = is_system(&source.path, source.type_.as_deref());
         (is_writable && !is_system).then(|| UncoveredData {
             namespace: namespace.to_owned(),
             description: format!(

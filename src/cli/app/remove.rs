@@ -131,6 +131,9 @@ impl Removal<'_> {
         }
         let check_space = || self.operator.check_trash_space(&plan, backups, allows_loss);
         let evicted = check_space().await.context("nothing was changed")?;
+        if backs_up {
+            self.operator.targets(&plan.app, &[]).await?;
+        }
         self.operator
             .ask(report::question(&plan, &evicted, backs_up, begun.is_some()))
             .await?;

@@ -185,6 +185,10 @@ fn limits(request: &UndoRequest, plan: &UndoPlan, app: Option<&AppContents>) -> 
         }
         _ => {}
     }
+    let host_paths = app.iter().flat_map(|app| &app.host_paths);
+    lines.extend(
+        host_paths.map(|path| format!("{path} does not go back, because no snapshot has it.")),
+    );
     lines.push("A database outside the app does not go back, nor does a migration that a hook ran before the update.".to_owned());
     lines
 }

@@ -9,6 +9,7 @@ use sampan_types::app::{App, AppKind, volume_title, workload_of};
 use sampan_types::keys;
 use serde_json::Value;
 
+use crate::coverage::written_host_paths;
 use crate::update::undo::UndoSubject;
 use crate::update::workload;
 
@@ -23,6 +24,8 @@ pub struct AppContents {
     pub claims: BTreeMap<String, String>,
     /// The claims that a workload can write to.
     pub written: BTreeSet<String>,
+    /// The host paths that a workload can write to without a claim, and that no snapshot has.
+    pub host_paths: BTreeSet<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +51,7 @@ impl AppContents {
             workloads: BTreeSet::new(),
             claims: BTreeMap::new(),
             written: BTreeSet::new(),
+            host_paths: BTreeSet::new(),
         }
     }
 
@@ -130,6 +134,7 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
     for object in workloads.iter().filter(is_current) {
         let contents = apps.entry(App::of(object)).or_insert_with_key(empty);
         contents.workloads.insert(workload_of(object));
+        contents.host_paths.extend(written_host_paths(object));
         for name in workload::pod_spec(object)
             .list("volumes")
             .iter()

@@ -27,6 +27,19 @@ fn directories(plan: &RemovalPlan) -> impl Iterator<Item = &String> {
     })
 }
 
+/// Whether a path of [`directories`] is a directory or a file.
+fn kind_of(plan: &RemovalPlan, path: &str) -> &'static str {
+    let mut sources = plan
+        .deleted
+        .iter()
+        .map(|(_, object)| object.saved.at("spec.hostPath"));
+    if sources.any(|source| source["path"] == path && source["type"] == "File") {
+        "file"
+    } else {
+        "directory"
+    }
+}
+
 fn kept(plan: &RemovalPlan) -> impl Iterator<Item = String> {
     let kept = plan.kept.iter();
     kept.map(|(object, reason)| format!("  {object}, because {reason}"))
@@ -83,12 +96,12 @@ pub(super) fn question(
 
     lines.push("These stay:".to_owned());
     lines.extend(kept(plan));
-    lines.extend(directories(plan).map(|path| format!("  the directory {path}")));
+    lines.extend(directories(plan).map(|path| format!("  the {} {path}", kind_of(plan, path))));
     lines.push("  all snapshots, and all other files of the host".to_owned());
     lines.extend(plan.installers.iter().cloned());
     if backs_up {
         lines.push(
-            "The app and the cluster are backed up first, except volumes that have opted out."
+            "The app and the cluster are backed up first, except what is named above as left out."
                 .to_owned(),
         );
     } else if plan

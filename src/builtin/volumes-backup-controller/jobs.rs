@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_client::{Client, Reconciler};
 use sampan_types::backup::{ClusterJob, Policy, SCHEDULE};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::schedule::{self, Calendar, Frequency, Uploads};
+use sampan_volumes_backup_core::task::{self, Action};
 use sampan_volumes_backup_repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST, VOLUMES};
 use sampan_volumes_backup_repository::control::{Control, Job};
 use sampan_volumes_backup_repository::restic::Restic;
@@ -24,6 +26,8 @@ const DAY: SignedDuration = SignedDuration::from_hours(24);
 const FIRST_MAINTENANCE: SignedDuration = SignedDuration::from_hours(3);
 const COPY_INTERVAL: SignedDuration = SignedDuration::from_mins(10);
 const UNRECORDED_RETRY: Duration = Duration::from_secs(30);
+/// How long a check waits once it has given way, because more commands tend to follow.
+const CHECK_PAUSE: Duration = Duration::from_hours(1);
 const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
 
 pub(super) struct Jobs {
@@ -33,11 +37,20 @@ pub(super) struct Jobs {
     /// The off-site repository that the running job uses.
     address: Option<String>,
     running: Option<Job<()>>,
-    has_run: bool,
+    /// The job that runs, or ran last.
+    last: Option<ClusterJob>,
+    /// When a command last interrupted a check.
+    interrupted_at: Option<Instant>,
     /// The last request for a backup of the cluster that has had an attempt.
     attempted_request: String,
     /// When the last job ended, if it could not write its status, and so still looks due.
     unrecorded_at: Option<Instant>,
+}
+
+/// Whether a command waits for a backup on one of these nodes.
+pub(super) fn has_waiting_command(nodes: &[Arc<Node>]) -> bool {
+    let mut tasks = nodes.iter().flat_map(|node| task::tasks(node));
+    tasks.any(|(_, task)| !task.is_background && matches!(task.action, Action::Backup { .. }))
 }
 
 pub(super) fn failures(config: &Config) -> impl Iterator<Item = String> {
@@ -57,7 +70,8 @@ impl Jobs {
             is_offsite,
             address: None,
             running: None,
-            has_run: false,
+            last: None,
+            interrupted_at: None,
             attempted_request: String::new(),
             unrecorded_at: None,
         }
@@ -68,6 +82,16 @@ impl Jobs {
         if let Some(result) = self.running.as_mut().and_then(Job::take_result) {
             self.running = None;
             self.unrecorded_at = result.is_err().then(Instant::now);
+        }
+    }
+
+    /// Ends a running check, whose lock would fail a command that waits for a backup.
+    pub(super) fn give_way(&mut self) {
+        if self.last == Some(ClusterJob::Check) && self.running.take().is_some() {
+            tracing::info!(
+                "a command has interrupted the check of the backups, which starts again in an hour"
+            );
+            self.interrupted_at = Some(Instant::now());
         }
     }
 
@@ -92,8 +116,15 @@ impl Jobs {
             return api.again_after(UNRECORDED_RETRY);
         }
         let (now, digest) = (api.clock.timestamp(), digest(volumes));
+        let pause = self
+            .interrupted_at
+            .and_then(|time| CHECK_PAUSE.checked_sub(time.elapsed()));
+        if let Some(left) = pause {
+            api.again_after(left);
+        }
         let times = ClusterJob::ALL
             .into_iter()
+            .filter(|job| *job != ClusterJob::Check || pause.is_none())
             .filter(|job| job.is_offsite() == self.is_offsite)
             .filter_map(|job| {
                 Some((
@@ -115,7 +146,7 @@ impl Jobs {
         let policy = config.settings();
         let request = config.text(BACKUP_REQUEST).to_owned();
         let schedule = server.settings().backups.schedule.clone();
-        self.has_run = true;
+        self.last = Some(job);
         if job == ClusterJob::Backup {
             self.attempted_request.clone_from(&request);
         }
@@ -161,7 +192,7 @@ impl Jobs {
                 return match (is_set, status.failures) {
                     (true, _) => None,
                     // Corrected options are tried at once.
-                    (false, failures) if failures == 0 || !self.has_run => Some(now),
+                    (false, failures) if failures == 0 || self.last.is_none() => Some(now),
                     (false, _) => Some(calendar.due(Frequency::OnSchedule, &status, now, now)),
                 };
             }

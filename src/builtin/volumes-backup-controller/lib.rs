@@ -257,6 +257,9 @@ impl Controller {
 
         let claimed = Vec::from_iter(seen.claimed().cloned());
         for jobs in &mut self.jobs {
+            if jobs::has_waiting_command(&seen.nodes) {
+                jobs.give_way();
+            }
             jobs.reconcile(api, &config, &self.planner.calendar, &claimed, uploads);
         }
         self.metrics

@@ -116,6 +116,9 @@ impl Operator {
         {
             self.console.note(&format!("warning: node {to} has the project's files as the last `up` saved them, without this on the old node: {changes}"));
         }
+        if journey.is_project() {
+            self.delete_orphaned_files(&app.app.namespace, to).await?;
+        }
         self.snapshot_restored(&placed).await;
         if let Err(error) = self.back_up_cluster().await {
             self.console.note(&format!("warning: the cluster's last backup has the app on its old node, so run `sampan backup now`: {error}"));

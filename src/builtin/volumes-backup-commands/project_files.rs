@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use k8s_openapi::api::core::v1::{Namespace, Secret};
+use k8s_openapi::api::core::v1::{Namespace, Node, Secret};
 use sampan_api::json::Json as _;
 use sampan_client::nodes::annotation;
 use sampan_client::{DeleteOptions, Patch, optional};
@@ -161,6 +161,24 @@ impl Operator {
         {
             let target = target(object.text("kind"), NAMESPACE, Some(object.name()))?;
             client.patch_raw(&target, &Patch::Apply(object)).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the project's records on nodes that have left the cluster, which a later machine of that name could read.
+    /// That of its `home` stays, for the machine that replaces it.
+    pub async fn delete_orphaned_files(&self, project: &str, home: &str) -> anyhow::Result<()> {
+        let mut records = RecordLocation::list(&self.client, Some(project)).await?;
+        records.retain(|record| record.node != home);
+        for record in records {
+            if self
+                .client
+                .get_opt::<Node>(None, &record.node)
+                .await?
+                .is_none()
+            {
+                self.delete_files(&record).await?;
+            }
         }
         Ok(())
     }

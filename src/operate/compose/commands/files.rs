@@ -148,6 +148,17 @@ impl Session {
             }
         };
 
+        if let Some(home) = &survey.options.home_node
+            && let Err(error) = self
+                .operator
+                .delete_orphaned_files(&self.namespace, home)
+                .await
+        {
+            self.warn(&format!(
+                "a node that has left may still read the project's files: {error:#}"
+            ));
+        }
+
         for path in reading.files.sources.iter().filter(|path| !is_volume(path)) {
             match saved.left_out.get_mut(path) {
                 Some(reason) if !survey.is_at_home() => {

@@ -67,6 +67,7 @@ fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
     any_app_is_listed_logged_and_restarted(host);
     a_removed_release_comes_back_as_printed(host);
     a_project_whose_directory_has_vanished_is_restored_or_removed(host);
+    what_a_project_writes_comes_back_and_is_never_dropped_in_silence(host);
 }
 
 fn a_project_is_restored_without_a_trace_or_its_shared_directory(host: &Host) {
@@ -239,6 +240,44 @@ fn a_project_whose_directory_has_vanished_is_restored_or_removed(host: &Host) {
         "sampan volume list; sampan compose list; cat share/records",
     );
     assert!(!left.contains("player") && left.ends_with("12"), "{left}");
+}
+
+fn what_a_project_writes_comes_back_and_is_never_dropped_in_silence(host: &Host) {
+    let web = json!({"image": "sampan.test/old:1", "restart": "always", "volumes": ["./data:/data", "./app.db:/app.db"]});
+    host.write_file(
+        "notes/compose.yaml",
+        &json!({"services": {"web": web}}).to_string(),
+    );
+    let said = host.run(
+        "notes",
+        "mkdir data; touch app.db; sampan compose up; printf record | tee app.db >data/records; sampan app remove notes --yes",
+    );
+    host.run(
+        "",
+        &format!("rm -r notes; {} --yes", printed(&said, "sampan restore ")),
+    );
+    assert_eq!(
+        host.run("notes", "paste app.db data/records"),
+        "record\trecord"
+    );
+
+    assert_has(
+        &host.run(
+            "notes",
+            "sampan app backup notes; rm data/records; sampan compose up",
+        ),
+        &["./data on node a is empty or out of date", "--as-newest"],
+    );
+    assert_has(
+        &host.refusal(
+            "notes",
+            "sampan app backup notes; sampan app restore notes --yes",
+        ),
+        &[
+            "The newest copy of ./data is",
+            "Another copy of ./data may be newer",
+        ],
+    );
 }
 
 fn write_chart(host: &Host) {

@@ -16,7 +16,7 @@ use sampan_volumes_backup_core::task::Outcome;
 use sampan_volumes_backup_repository::blocking;
 
 use crate::TaskRun;
-use crate::static_volume::content;
+use crate::static_volume::content::{self, Content};
 
 impl TaskRun<'_> {
     pub(super) async fn check_start(
@@ -31,7 +31,7 @@ impl TaskRun<'_> {
             let surveyed = blocking(move || {
                 let is_empty = content::is_empty(&volume)?;
                 let is_doubtful = is_new || (is_empty && may_have_had_files(&volume)?);
-                Ok(is_doubtful.then_some((volume, is_empty)))
+                Ok(is_doubtful.then_some((volume, is_empty, is_new)))
             });
             doubtful.extend(surveyed.await?);
         }
@@ -45,7 +45,8 @@ impl TaskRun<'_> {
         blocking(move || {
             let copies = restic.copies(restic.list()?);
             let mut outcome = Outcome::default();
-            for (volume, is_empty) in doubtful {
+            for (volume, is_empty, is_new) in doubtful {
+                let is_empty = is_empty || (is_new && is_fresh_checkout(&volume, &copies)?);
                 let position = volume.position(&agent_dir);
                 let Some(newer) = copies.missed_by_start(&volume, position.as_ref(), is_empty)
                 else {
@@ -60,6 +61,14 @@ impl TaskRun<'_> {
         })
         .await
     }
+}
+
+/// Whether the directory has files, such as a `.gitkeep`, but not the data of its last snapshot.
+fn is_fresh_checkout(volume: &Volume, copies: &Copies) -> anyhow::Result<bool> {
+    let Some(last) = copies.last_of(&volume.name).filter(|_| !volume.is_file()) else {
+        return Ok(false);
+    };
+    Ok(!Content::of(volume, last.time.into())?.resembles(last))
 }
 
 /// Whether the last backup has counted more than the volume's own blocks.

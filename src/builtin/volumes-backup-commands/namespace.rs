@@ -189,8 +189,16 @@ impl Operator {
             if phase == Phase::Claim {
                 let marked = directories::mark(self, objects).await?;
                 self.restore_and_note_files(&saved.name).await;
-                let restored = self.restore_claims(&saved.name, objects, &mut placed).await;
-                errors.extend(restored.unwrap_or_else(|error| vec![format!("{error:#}")]));
+                // A directory's download begins with its claim, and can make the trash give way.
+                let (last, first): (Vec<&SavedObject>, Vec<&SavedObject>) =
+                    objects.iter().copied().partition(|claim| {
+                        let volume = text(&claim.saved, &["spec", "volumeName"]);
+                        marked.iter().any(|name| name == volume)
+                    });
+                for claims in [first, last] {
+                    let restored = self.restore_claims(&saved.name, &claims, &mut placed).await;
+                    errors.extend(restored.unwrap_or_else(|error| vec![format!("{error:#}")]));
+                }
                 if errors.is_empty() {
                     unrestored = directories::await_recovery(self, &marked).await?;
                 }

@@ -25,6 +25,7 @@ scenarios! {
         nfs => a_killed_conversion_of_an_nfs_volume_is_continued,
         failure => a_failed_conversion_changes_nothing,
         shared => a_class_opts_in_to_shared_claims,
+        terms => a_local_volume_is_mounted_on_its_own_terms,
     ];
 }
 
@@ -312,5 +313,35 @@ fn a_class_opts_in_to_shared_claims(scene: &Scene<'_>) {
         "the other Pod's file",
         &scene.exec("reader", "cat /v/note"),
         "shared",
+    );
+}
+
+fn a_local_volume_is_mounted_on_its_own_terms(scene: &Scene<'_>) {
+    let directory = scene.node.scratch.path().join("photos");
+    fs::create_dir_all(&directory).unwrap();
+    let affinity =
+        "{required: {nodeSelectorTerms: [{matchExpressions: [{key: photos, operator: Exists}]}]}}";
+    bind(
+        scene,
+        "photos",
+        "storageClassName: '', accessModes: [ReadWriteOnce]",
+        &format!(
+            "local: {{path: '{}'}}, mountOptions: [ro, noatime], nodeAffinity: {affinity}",
+            directory.display()
+        ),
+    );
+    scene.kubectl("annotate pv photos pv.beta.kubernetes.io/gid=4321");
+    scene.pod("app", &format!("nodeName: 'n', {}", pod_spec()));
+    scene.event("app", "FailedMount", "excludes this node");
+
+    scene.kubectl("label node n photos=here");
+    scene.ready("pod/app");
+    scene.event("app", "MountOptionIgnored", "no effect: noatime");
+    scene.answers(
+        "app",
+        &[
+            ("touch /v/new 2>/dev/null || echo read-only", "read-only"),
+            ("id -G | grep -ow 4321", "4321"),
+        ],
     );
 }

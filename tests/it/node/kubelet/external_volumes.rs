@@ -124,4 +124,13 @@ pub(super) fn block_device(scene: &Scene<'_>) {
         );
         scene.phase(name, "Succeeded");
     }
+
+    let main = main_container(FOREVER, MOUNT);
+    let read_only = formatted.replace("claimName:", "readOnly: true, claimName:");
+    for (name, volume) in [("writer", &formatted), ("reader", &read_only)] {
+        scene.pod(name, &format!("{volume}, {main}"));
+        scene.ready(&format!("pod/{name}"));
+    }
+    let seen = scene.exec("reader", "touch /v/data 2>/dev/null || cat /v/data");
+    scene.is("a reader beside a writer", &seen, "kept");
 }

@@ -159,7 +159,8 @@ pub(super) fn live_update(scene: &Scene<'_>) {
         &(main_container(
             FOREVER,
             ", volumeMounts: [{name: map, mountPath: /map}, {name: secret, mountPath: /secret}, {name: down, mountPath: /down}, \
-             {name: map, mountPath: /single, subPath: one}]",
+             {name: map, mountPath: /single, subPath: one}, {name: secret, mountPath: /down/nested}, \
+             {name: map, mountPath: /down/single, subPath: one}]",
         ) + ", volumes: [{name: map, configMap: {name: words}}, {name: secret, secret: {secretName: hidden}}, \
              {name: down, downwardAPI: {items: [{path: labels, fieldRef: {fieldPath: metadata.labels}}]}}]"),
     );
@@ -187,6 +188,8 @@ pub(super) fn live_update(scene: &Scene<'_>) {
             Err(got)
         }
     });
+    let nested = scene.exec("live", "cat /down/nested/key /down/single");
+    scene.is("mounts inside an updated volume", &nested, "newold");
 }
 
 pub(super) fn host_path(scene: &Scene<'_>) {

@@ -19,7 +19,7 @@ use crate::settings::Settings;
 use crate::shim_groups::ShimGroups;
 use crate::start_limit::StartLimit;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use sampan_client::{Client, Lister, Recorder};
 use sampan_cri::import::Importer;
@@ -34,6 +34,8 @@ pub struct Context {
     pub began_at: Timestamp,
     pub settings: Arc<Settings>,
     pub node_name: String,
+    /// Holds only this node.
+    pub node: Lister<Node>,
     pub client: Client,
     pub recorder: Recorder,
     pub channel: Channel,

@@ -346,6 +346,7 @@ impl Kubelet {
             channel: self.parts.channel.clone(),
             handlers: Handlers::new(runtime.clone())?,
             objects: ObjectCache::new(client.clone(), shutdown.clone()),
+            node: self.node_lister(),
             services: self.parts.informers.lister::<Service>(),
             cgroups: self.parts.cgroups.clone(),
             names: self.names(),

@@ -168,6 +168,14 @@ pub async fn mount_external(
     const CSI_POLL: jiff::SignedDuration = jiff::SignedDuration::from_secs(60);
     let programs = context.dirs.root.join("bin");
     for (name, work) in std::mem::take(&mut resolved.work) {
+        if let Some(terms) = resolved.terms.get(&name)
+            && !claim::has_run(pod)
+            && (context.node.get(None, &context.node_name)).is_some_and(|node| !terms.allow(&node))
+        {
+            let problem = "the nodeAffinity of its PersistentVolume excludes this node";
+            resolved.failed.push((name, problem.to_owned()));
+            continue;
+        }
         let left = match &work {
             VolumeSetup::Helper(mount) => {
                 let mounted = mount

@@ -4,9 +4,9 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{
-    Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume,
+    Node, NodeSelector, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume,
 };
-use sampan_client::nodes::annotation;
+use sampan_client::nodes::{self, annotation};
 
 use super::helper::{HelperMount, MountSource};
 use super::resolve::{VolumeSources, host_path, nfs};
@@ -18,13 +18,25 @@ const GID: &str = "pv.beta.kubernetes.io/gid";
 const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
 
 /// What a PersistentVolume demands of its Pods, apart from how it is mounted.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq)]
 pub struct ClaimTerms {
     /// The PersistentVolume's name, if it is `ReadWriteOncePod`.
     pub exclusive: Option<String>,
     /// A supplemental group for the Pod's containers.
     pub group: Option<i64>,
     pub ignored_options: Vec<String>,
+    pub nodes: Option<NodeSelector>,
+}
+
+impl ClaimTerms {
+    /// On a node that the volume excludes, its path would lead to other data or to an empty directory.
+    pub(super) fn allow(&self, node: &Node) -> bool {
+        let labels = node.metadata.labels.clone().unwrap_or_default();
+        self.nodes.as_ref().is_none_or(|selector| {
+            let mut terms = selector.node_selector_terms.iter();
+            terms.any(|term| admission::matches(term, &labels, nodes::name(node)))
+        })
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -37,8 +49,6 @@ enum ClaimError {
     NotOwned,
     #[error("its PersistentVolume is bound to another claim")]
     Misbound,
-    #[error("the nodeAffinity of its PersistentVolume excludes this node")]
-    WrongNode,
 }
 
 /// Resolves `volume`, whose claim has the name `claim`.
@@ -67,7 +77,6 @@ pub(super) async fn resolve(
     let spec = persistent.spec.clone().unwrap_or_default();
     if !has_run(sources.pod) {
         check_binding(sources.pod, volume, &claim, &spec).map_err(failed)?;
-        check_node(sources, &spec).await.map_err(failed)?;
     }
 
     let source = volume.persistent_volume_claim.as_ref();
@@ -143,29 +152,6 @@ fn check_binding(
     Ok(())
 }
 
-/// On another node, the volume's path would lead to other data or to an empty directory.
-async fn check_node(
-    sources: &VolumeSources<'_>,
-    spec: &PersistentVolumeSpec,
-) -> Result<(), ClaimError> {
-    let affinity = spec.node_affinity.as_ref();
-    let Some(required) = affinity.and_then(|affinity| affinity.required.as_ref()) else {
-        return Ok(());
-    };
-    let name = pod::spec(sources.pod)
-        .node_name
-        .as_deref()
-        .unwrap_or_default();
-    let node: Node = sources.client.get(None, name).await?;
-    let labels = node.metadata.labels.unwrap_or_default();
-    let mut terms = required.node_selector_terms.iter();
-    if terms.any(|term| admission::matches(term, &labels, name)) {
-        Ok(())
-    } else {
-        Err(ClaimError::WrongNode)
-    }
-}
-
 fn terms(volume: &PersistentVolume) -> ClaimTerms {
     let mut modes = volume
         .spec
@@ -173,10 +159,15 @@ fn terms(volume: &PersistentVolume) -> ClaimTerms {
         .flat_map(|spec| spec.access_modes.iter().flatten());
     let is_exclusive = modes.any(|mode| mode == "ReadWriteOncePod");
     let group = annotation(&volume.metadata, GID).and_then(|gid| gid.parse::<i32>().ok());
+    let affinity = volume
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.node_affinity.as_ref());
     ClaimTerms {
         exclusive: volume.metadata.name.clone().filter(|_| is_exclusive),
         group: group.filter(|gid| *gid >= 0).map(i64::from),
         ignored_options: Vec::new(),
+        nodes: affinity.and_then(|affinity| affinity.required.clone()),
     }
 }
 

@@ -74,3 +74,15 @@ fn a_pod_gets_no_claim_or_volume_of_another() {
         assert_eq!(format!("{result:?}"), expected, "{kind} {owner} {bound_to}");
     }
 }
+
+#[test]
+fn a_volume_stays_on_the_nodes_that_it_names() {
+    let on_pi = json!({"matchExpressions": [{"key": "host", "operator": "In", "values": ["pi"]}]});
+    let spec = json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [on_pi]}}});
+    let pinned = terms(&persistent(json!({}), spec));
+    for (host, expected) in [("pi", true), ("nas", false)] {
+        let node = from_value(json!({"metadata": {"labels": {"host": host}}})).unwrap();
+        assert_eq!(pinned.allow(&node), expected);
+        assert!(ClaimTerms::default().allow(&node));
+    }
+}

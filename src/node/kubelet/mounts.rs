@@ -10,7 +10,7 @@ use crate::expand::expand_strict;
 use crate::host_devices;
 use crate::hosts;
 use crate::pod;
-use crate::volumes::{MountedVolumes, subpath};
+use crate::volumes::{MountedVolumes, subpath, tree};
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
 use sampan_cri::runtime::v1::{ContainerConfig, Device, Mount, MountPropagation};
 use std::fs;
@@ -147,11 +147,21 @@ fn volume_mount(
         tracing::warn!(%error, volume = %name, container = %container, "failed to mount a subPath");
         format!("failed to prepare subPath for volumeMount {name:?} of container {container:?}")
     };
-    if disks::applies(inputs.pod, name) {
+    if disks::applies(inputs.pod, name) && volume.restrictions.is_none() {
         let warnings = disks::prepare(&mut result, &sub, &target).map_err(failed)?;
         warnings.into_iter().for_each(inputs.warn);
-    } else if !sub.is_empty() {
-        subpath::prepare(&volume.path, &sub, &target).map_err(failed)?;
+    } else if !sub.is_empty() || volume.restrictions.is_some() {
+        subpath::prepare(
+            &volume.path,
+            if sub.is_empty() { "." } else { &sub },
+            &target,
+        )
+        .map_err(failed)?;
+        if let Some(flags) = volume.restrictions {
+            tree::restrict(&target, flags).map_err(|error| {
+                format!("cannot apply the mountOptions of volume {name:?}: {error}")
+            })?;
+        }
         result.host_path = target.to_string_lossy().into_owned();
     }
     Ok(result)

@@ -37,6 +37,7 @@ use crate::plugins::csi::volume::CsiVolume;
 use claim::ClaimTerms;
 use k8s_openapi::api::core::v1::Pod;
 use payload::Payload;
+use rustix::mount::MountFlags;
 use sampan_cri::containerd::types::Mount;
 use sampan_reasons::kubelet::PATH_MISSING;
 use sampan_util::disk;
@@ -108,6 +109,8 @@ pub struct MountedVolume {
     pub is_block: bool,
     /// A supplemental group that the volume gives to all containers of its Pod.
     pub group: Option<i64>,
+    /// Flags for each container's mount.
+    pub restrictions: Option<MountFlags>,
 }
 
 pub type MountedVolumes = HashMap<String, MountedVolume>;
@@ -219,14 +222,17 @@ pub fn apply_all(pod: &Pod, dirs: &PodDirs, mut resolved: ResolvedVolumes) -> Ap
     };
     for (name, work) in resolved.work {
         let terms = resolved.terms.remove(&name).unwrap_or_default();
-        let fs_group = resolve::fs_group(pod);
-        let result = reserve(pod, dirs, &name, &terms)
-            .and_then(|()| apply(dirs, &name, &work, fs_group, &mut applied.warnings));
-        match result {
-            Ok(mut volume) => {
-                volume.group = terms.group;
-                applied.mounted.insert(name, volume);
-            }
+        let mut set_up = || -> Result<MountedVolume, Error> {
+            reserve(pod, dirs, &name, &terms)?;
+            let fs_group = resolve::fs_group(pod);
+            Ok(MountedVolume {
+                group: terms.group,
+                restrictions: restrictions(pod, dirs, &name, &terms)?,
+                ..apply(dirs, &name, &work, fs_group, &mut applied.warnings)?
+            })
+        };
+        match set_up() {
+            Ok(volume) => drop(applied.mounted.insert(name, volume)),
             Err(error) => applied.failed.push((name, error.to_string())),
         }
     }
@@ -245,6 +251,21 @@ fn reserve(pod: &Pod, dirs: &PodDirs, name: &str, terms: &ClaimTerms) -> Result<
         }
         Ok(())
     })
+}
+
+/// A Pod that has run without the volume's restrictions, as under releases before 0.8.0, may depend on that.
+fn restrictions(
+    pod: &Pod,
+    dirs: &PodDirs,
+    name: &str,
+    terms: &ClaimTerms,
+) -> Result<Option<MountFlags>, Error> {
+    let marker = dirs.volume("restricted", name);
+    if terms.restrictions.is_none() || claim::has_run(pod) && !disk::exists(&marker)? {
+        return Ok(None);
+    }
+    make_dir(&marker, 0o750)?;
+    Ok(terms.restrictions)
 }
 
 fn apply(

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use k8s_openapi::api::core::v1::{
     Node, NodeSelector, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume,
 };
+use rustix::mount::MountFlags;
 use sampan_client::nodes::{self, annotation};
 
 use super::helper::{HelperMount, MountSource};
@@ -24,11 +25,34 @@ pub struct ClaimTerms {
     pub exclusive: Option<String>,
     /// A supplemental group for the Pod's containers.
     pub group: Option<i64>,
+    /// The options `noexec`, `nosuid` and `nodev` of a local directory.
+    pub restrictions: Option<MountFlags>,
     pub ignored_options: Vec<String>,
     pub nodes: Option<NodeSelector>,
 }
 
 impl ClaimTerms {
+    /// Sorts the options that `setup` does not carry out itself.
+    fn add_options(&mut self, setup: &VolumeSetup, options: &[String]) {
+        if matches!(setup, VolumeSetup::Helper(_)) {
+            return;
+        }
+        let is_local = matches!(setup, VolumeSetup::Existing { .. });
+        for option in single_options(options) {
+            let flag = match option {
+                "ro" | "rw" | "bind" | "defaults" => continue,
+                "noexec" if is_local => MountFlags::NOEXEC,
+                "nosuid" if is_local => MountFlags::NOSUID,
+                "nodev" if is_local => MountFlags::NODEV,
+                _ => {
+                    self.ignored_options.push(option.to_owned());
+                    continue;
+                }
+            };
+            self.restrictions.get_or_insert(flag).insert(flag);
+        }
+    }
+
     /// On a node that the volume excludes, its path would lead to other data or to an empty directory.
     pub(super) fn allow(&self, node: &Node) -> bool {
         let labels = node.metadata.labels.clone().unwrap_or_default();
@@ -93,7 +117,7 @@ pub(super) async fn resolve(
     };
     let options = mount_options(&persistent);
     let setup = setup(spec, &options, read_only, is_device)?;
-    terms.ignored_options = ignored_options(&setup, options);
+    terms.add_options(&setup, &options);
     Ok((setup, terms))
 }
 
@@ -166,8 +190,8 @@ fn terms(volume: &PersistentVolume) -> ClaimTerms {
     ClaimTerms {
         exclusive: volume.metadata.name.clone().filter(|_| is_exclusive),
         group: group.filter(|gid| *gid >= 0).map(i64::from),
-        ignored_options: Vec::new(),
         nodes: affinity.and_then(|affinity| affinity.required.clone()),
+        ..ClaimTerms::default()
     }
 }
 
@@ -187,17 +211,6 @@ fn mount_options(volume: &PersistentVolume) -> Vec<String> {
 fn single_options(options: &[String]) -> impl Iterator<Item = &str> {
     let all = options.iter().flat_map(|entry| entry.split(','));
     all.map(str::trim).filter(|option| !option.is_empty())
-}
-
-/// The runtime binds a directory of the host itself, and can only make it read-only.
-fn ignored_options(setup: &VolumeSetup, options: Vec<String>) -> Vec<String> {
-    if matches!(setup, VolumeSetup::Helper(_)) {
-        return Vec::new();
-    }
-    single_options(&options)
-        .filter(|option| !matches!(*option, "ro" | "rw" | "bind" | "defaults"))
-        .map(str::to_owned)
-        .collect()
 }
 
 /// How to set up a volume other than CSI. `is_device` says whether its `local` path is a block device.

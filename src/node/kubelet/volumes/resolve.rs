@@ -114,7 +114,7 @@ async fn resolve(
         let (setup, terms) = Box::pin(claim::resolve(sources, volume, &claim)).await?;
         if !terms.ignored_options.is_empty() {
             let message = format!(
-                "Volume {name:?} is a path of the node, so these mountOptions have no effect: {}",
+                "Volume {name:?} is a path of the node, where these mountOptions have no effect: {}",
                 terms.ignored_options.join(", ")
             );
             let reason = "MountOptionIgnored";

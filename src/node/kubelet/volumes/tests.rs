@@ -134,3 +134,30 @@ fn huge_pages_are_mounted_unless_the_pod_has_data_on_disk() {
     fs::create_dir_all(node.dirs("old").volume(EMPTY_DIR, "v")).unwrap();
     assert_eq!(fs_type("old"), None);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn restrictions_hold_for_a_pod_that_has_never_run_without_them() {
+    let node = Node::new();
+    let terms = ClaimTerms {
+        restrictions: Some(MountFlags::NOEXEC),
+        ..ClaimTerms::default()
+    };
+    let new = pod_of(json!({"containers": []}));
+    let mut running = new.clone();
+    let status = json!({"containerStatuses": [{"containerID": "containerd://a"}]});
+    running.status = serde_json::from_value(status).unwrap();
+    let dirs = node.dirs("app");
+    let found =
+        [&running, &new, &running].map(|pod| restrictions(pod, &dirs, "v", &terms).unwrap());
+    assert_eq!(found, [None, terms.restrictions, terms.restrictions]);
+
+    let (data, target) = (node.0.join("data"), dirs.subpath("v", "main", 0));
+    fs::write(data.join("key"), "").unwrap();
+    subpath::prepare(&data, ".", &target).unwrap();
+    tree::restrict(&target, MountFlags::NOEXEC).unwrap();
+    let flags = rustix::fs::statvfs(&target).unwrap().f_flag;
+    release(&dirs).unwrap();
+    assert!(flags.contains(rustix::fs::StatVfsMountFlags::NOEXEC));
+    assert!(data.join("key").exists());
+}

@@ -93,7 +93,7 @@ pub(super) fn bind_stepwise(
         .iter()
         .filter(|row| row.mount_point.starts_with(target))
     {
-        match make_read_only(&row.mount_point) {
+        match restrict(&row.mount_point, MountFlags::RDONLY) {
             // Another mount covers this one, which is then out of the container's reach too.
             Err(Errno::NOENT | Errno::INVAL) => {}
             result => result?,
@@ -102,17 +102,16 @@ pub(super) fn bind_stepwise(
     Ok(())
 }
 
-fn make_read_only(mount_point: &Path) -> Result<(), Errno> {
+/// Adds flags to a bind mount.
+pub(crate) fn restrict(mount_point: &Path, flags: MountFlags) -> Result<(), Errno> {
     // A remount clears the flags that it does not repeat.
-    let restrictions =
-        StatVfsMountFlags::NOSUID | StatVfsMountFlags::NODEV | StatVfsMountFlags::NOEXEC;
+    let restrictions = StatVfsMountFlags::RDONLY
+        | StatVfsMountFlags::NOSUID
+        | StatVfsMountFlags::NODEV
+        | StatVfsMountFlags::NOEXEC;
     let kept = statvfs(mount_point)?.f_flag & restrictions;
     let kept = MountFlags::from_bits_retain(kept.bits().try_into().unwrap_or_default());
-    mount_remount(
-        mount_point,
-        MountFlags::BIND | MountFlags::RDONLY | kept,
-        "",
-    )
+    mount_remount(mount_point, MountFlags::BIND | flags | kept, "")
 }
 
 fn make_slave(path: &Path) -> io::Result<()> {

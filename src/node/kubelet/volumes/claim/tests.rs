@@ -35,9 +35,26 @@ fn a_directory_obeys_the_option_ro_and_reports_the_others() {
                 panic!("{setup:?}");
             };
             assert_eq!(read_only, is_read_only, "{kind} {options:?}");
-            assert_eq!(ignored_options(&setup, options), ignored);
+            let mut terms = ClaimTerms::default();
+            terms.add_options(&setup, &options);
+            assert_eq!(terms.ignored_options, ignored);
         }
     }
+}
+
+#[test]
+fn a_local_directory_is_restricted_as_its_options_say() {
+    let setup = VolumeSetup::Existing {
+        path: "/srv".into(),
+        read_only: false,
+    };
+    let mut terms = ClaimTerms::default();
+    terms.add_options(&setup, &["noexec,nodev".to_owned(), "noatime".to_owned()]);
+    assert_eq!(
+        terms.restrictions,
+        Some(MountFlags::NOEXEC | MountFlags::NODEV)
+    );
+    assert_eq!(terms.ignored_options, ["noatime"]);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Mistakes in a container's volume mounts.
 
+pub(super) mod next_start;
+
 use std::path::Path;
 
 use serde_json::Value;

@@ -13,7 +13,8 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{
-    backup, certificates, cluster, host_data, is_listable, kubectl, lost_writes, node, units,
+    backup, certificates, cluster, host_data, is_listable, kubectl, lost_writes, mounts, node,
+    units,
 };
 use crate::backup::{is_opted_out, job_status, status_of};
 use crate::json::Json;
@@ -64,6 +65,7 @@ pub(super) fn forecasts(
     outlook.overdue_backups();
     outlook.expiring_certificates();
     outlook.settings();
+    outlook.next_starts();
     outlook.found
 }
 
@@ -256,6 +258,16 @@ impl<'a> Outlook<'_, 'a> {
                 {
                     self.add(Some(subject), finding.clone());
                 }
+            }
+        }
+    }
+
+    fn next_starts(&mut self) {
+        for pod in self.objects(Kind::Pod) {
+            if let Some(finding) = mounts::next_start::of_pod(self.reader, pod) {
+                let subject = Subject::of(Kind::Pod, pod);
+                let key = format!("{}/next-start", super::grouping::key_of(&subject));
+                self.add(Some(subject), finding.keyed(key));
             }
         }
     }

@@ -262,3 +262,72 @@ async fn a_wildcard_under_the_search_domain_is_named_on_a_node() {
     let options = json!({"spec": {"dnsConfig": {"options": [{"name": "ndots", "value": "1"}]}}});
     assert!(!is_named(&world.pod(options)).await);
 }
+
+/// The causes of the overview's problems.
+async fn problems(world: World) -> String {
+    let problems = world.overview(false).await.list.problems;
+    let causes = problems.iter().map(|problem| problem.cause.as_str());
+    causes.collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_pod_is_named_if_its_sub_path_has_an_empty_variable() {
+    let label = |key: &str| json!({"fieldRef": {"fieldPath": format!("metadata.labels['{key}']")}});
+    let key = json!({"configMapKeyRef": {"name": "files", "key": "blank"}});
+    for (env, is_named) in [
+        (json!([{"name": "P_blank", "value": "a"}]), false),
+        (
+            json!([{"name": "P_blank", "valueFrom": label("app")}]),
+            false,
+        ),
+        (
+            json!([{"name": "P_blank", "valueFrom": label("none")}]),
+            true,
+        ),
+        (json!([{"name": "P_blank", "valueFrom": key}]), true),
+        (
+            json!([{"name": "A"}, {"name": "P_blank", "value": "$(A)"}]),
+            true,
+        ),
+        (json!([]), true),
+    ] {
+        let container = json!({"env": env, "envFrom": [{"prefix": "P_", "configMapRef": {"name": "files"}}],
+            "volumeMounts": [{"name": "v", "subPathExpr": "logs/$(P_blank)"}]});
+        let world = configured(
+            World::healthy(),
+            container,
+            json!([{"name": "v", "emptyDir": {}}]),
+        );
+        let found =
+            problems(world.with(Kind::ConfigMap, "files", json!({"data": {"blank": ""}}))).await;
+        assert_eq!(
+            found.contains("Pod web cannot start again"),
+            is_named,
+            "{env}: {found}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_pod_is_named_if_it_may_write_to_a_volume_with_the_option_ro() {
+    for (read_only, option, is_named) in [
+        (false, "ro", true),
+        (true, "ro", false),
+        (false, "noatime", false),
+    ] {
+        let container =
+            json!({"volumeMounts": [{"name": "v", "mountPath": "/v", "readOnly": read_only}]});
+        let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+        let claim = json!({"spec": {"volumeName": "disk"}, "status": {"phase": "Bound"}});
+        let volume = json!({"spec": {"local": {"path": "/srv"}, "mountOptions": [option]}, "status": {"phase": "Bound"}});
+        let world = configured(World::healthy(), container, volumes)
+            .with(Kind::PersistentVolumeClaim, "data", claim)
+            .with(Kind::PersistentVolume, "disk", volume);
+        let found = problems(world).await;
+        assert_eq!(
+            found.contains("Pod web cannot write to /v"),
+            is_named,
+            "{option}: {found}"
+        );
+    }
+}

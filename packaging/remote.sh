@@ -8,6 +8,14 @@ stage=/var/lib/sampan-install
 
 quote() { printf "'%s'" "$(printf '%s' "$1" | sed "s/'/'\\\\''/g")"; }
 
+# printed_word TEXT: the text as one word of a command that the user pastes. A plain word stays as it is.
+printed_word() {
+    case $1 in
+    '' | *[!A-Za-z0-9._/:@,+-]*) quote "$1" ;;
+    *) printf '%s' "$1" ;;
+    esac
+}
+
 board_is_installed() { [ -e /etc/sampan/installed ] && [ -e /etc/sampan/arguments ]; }
 
 # board_has_cgroup CONTROLLER
@@ -282,7 +290,9 @@ print_next_steps() {
         say "done. Add the next board in the same way. For a kubeconfig, run \`sudo sampan kubeconfig\` on a server"
         return
     fi
-    sampan="ssh $board ${sudo:+sudo }${password:+-S }$(fact executable)"
+    # The board has chosen the path and the address. Two shells read the path: the one here, and then the board's.
+    executable=$(printed_word "$(printed_word "$(fact executable)")")
+    sampan="ssh $(printed_word "$board") ${sudo:+sudo }${password:+-S }$executable"
     # Without a terminal of its own, sudo cannot hide the password.
     before=${password:+trap \'stty echo\' EXIT; stty -echo; }
     cat <<END
@@ -290,7 +300,7 @@ print_next_steps() {
 Sampan is installed on $board, and the commands above are for a shell there. To use its cluster from this machine:
   mkdir -p ~/.kube && (umask 077; $before$sampan kubeconfig >~/.kube/sampan.new) && mv ~/.kube/sampan.new ~/.kube/sampan && export KUBECONFIG=~/.kube/sampan
 To add the next board:
-  SAMPAN_URL=https://$(fact address) SAMPAN_TOKEN=\$($before$sampan token create) ./install.sh --on USER@NEXT$options agent
+  SAMPAN_URL=$(printed_word "https://$(fact address)") SAMPAN_TOKEN=\$($before$sampan token create) ./install.sh --on USER@NEXT$options agent
 END
 }
 

@@ -9,5 +9,6 @@ mod layers;
 mod licences;
 mod manual;
 mod released_types;
+mod remote_install;
 mod sentences;
 mod support;

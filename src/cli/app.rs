@@ -10,6 +10,7 @@ use std::sync::Arc;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_client::Client;
 use sampan_compose::commands::{ClusterAccess, Session, StartOptions};
+use sampan_message::{Title, command};
 use sampan_types::app::AppKind;
 use sampan_volumes_backup_commands::{AppContents, MoveRequest, Operator, RestoreRequest};
 use sampan_volumes_backup_core::snapshot::Snapshot;
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::action::actions;
 use crate::volume::console::Terminal;
-use crate::{compose, connection, print, undo, volume, wording};
+use crate::{compose, connection, print, style, undo, volume};
 
 const NAME: &str = "NAME";
 const NAMESPACE: &str = "namespace";
@@ -224,7 +225,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
 
         let apps = operator.apps(text(NAMESPACE)).await?;
-        wording::load_titles(&operator).await;
+        style::load_titles(&operator).await;
         let mut invocation = Invocation {
             matches,
             operator: &operator,
@@ -242,6 +243,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
 
         let app = AppContents::find(apps, text(NAME))?;
+        Title::set_home(&app.app.namespace);
         // A project's services start in their order, and `up` has to know of an undo.
         let is_for_compose = app.app.kind == AppKind::ComposeProject
             && matches!(action, Action::Restore | Action::Undo | Action::Restart);
@@ -262,7 +264,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         let project = is_for_compose.then(|| Session::for_app(access, &app, terminal.clone()));
         if is_for_compose {
-            wording::add_project_flag("-p", &app.title);
+            style::add_project_flag("-p", &app.title);
         }
         invocation.project = project.as_ref();
         volume::run_or_abandon(
@@ -330,7 +332,7 @@ impl Invocation<'_> {
                 let request = undo::request_for_app(
                     self.matches,
                     app,
-                    &format!("sampan app undo {}", app.app.arguments()),
+                    command!("sampan app undo").about(&app.app.namespace, &app.app.name),
                 )?;
                 match self.project {
                     Some(session) => self.say(session.undo(None, request).await?),

@@ -15,6 +15,7 @@ use sampan_backup::{Capture, FLUSH_PATH, Flushed, Sources, Verified};
 use sampan_client::HttpsTransport;
 use sampan_cluster::backup::{Error, Manifest, read_manifest};
 use sampan_config::Settings;
+use sampan_message::command;
 use sampan_types::backup::ClusterJob;
 use sampan_util::disk;
 use sampan_volumes_backup_repository::branch;
@@ -29,7 +30,6 @@ use crate::{format, print};
 pub(crate) const FILE: &str = "FILE";
 const OUTPUT: &str = "output";
 const PASSPHRASE_FILE: &str = "passphrase-file";
-pub(crate) const NO_VOLUMES: &str = "Volume data is not included in the file. To back up your apps' data too, run `sampan backup setup` once, and then `sampan backup now`.";
 
 actions! {
     enum Action {
@@ -42,6 +42,15 @@ actions! {
         Check = "check",
         Prune = "prune",
     }
+}
+
+/// What the owner should know of a backup file.
+pub(crate) fn no_volumes() -> String {
+    format!(
+        "Volume data is not included in the file. To back up your apps' data too, run `{}` once, and then `{}`.",
+        command!("sampan backup setup"),
+        command!("sampan backup now")
+    )
 }
 
 pub(crate) fn cli() -> Command {
@@ -231,7 +240,7 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
     let (objects, size) = (capture.manifest.objects, size(bytes));
     let volumes = match address {
         Some(_) => "Volume data is not included in the file; the repository has its snapshots.",
-        None => NO_VOLUMES,
+        None => &no_volumes(),
     };
     print::say(format_args!(
         "wrote {}: {objects} objects, {size}\n{volumes}",
@@ -249,7 +258,8 @@ fn save(matches: &ArgMatches) -> anyhow::Result<()> {
         if let Some(address) = address {
             repository::upload(&settings, capture).await?;
             print::say(format_args!(
-                "uploaded it to {address}; `sampan backup now` uploads the volumes too"
+                "uploaded it to {address}; `{}` uploads the volumes too",
+                command!("sampan backup now")
             ));
         }
         Ok(())
@@ -320,7 +330,7 @@ fn verify(matches: &ArgMatches) -> anyhow::Result<()> {
         .and_then(|_| sampan_backup::rehearse(file, passphrase.as_deref(), &parent))
         .with_context(|| format!("{} cannot be restored", file.display()))?;
     describe(&verified);
-    print::say(NO_VOLUMES);
+    print::say(no_volumes());
     print::say(format_args!("{} can be restored", file.display()));
     Ok(())
 }

@@ -22,14 +22,15 @@ use sampan_compose::diagnostic::Diagnostic;
 use sampan_compose::load::{self, LoadOptions, LoadedProject};
 use sampan_compose::model::Project;
 use sampan_compose::plan::Plan;
-use sampan_util::text::{one_line, shell_word};
+use sampan_message::{Title, command};
+use sampan_util::text::one_line;
 use serde_json::json;
 
 use self::flags::{Action, COMMAND, SERVICE};
 use crate::volume::ABANDON_TIMEOUT;
 use crate::volume::claims::compose_claim;
 use crate::volume::console::Terminal;
-use crate::{cluster_access, connection, print, tools, wording};
+use crate::{cluster_access, connection, print, style, tools};
 
 pub(crate) use self::flags::{cli, log_arguments};
 
@@ -63,7 +64,7 @@ fn repeat_project_flags(matches: &ArgMatches) {
         ("project-directory", "--project-directory"),
     ] {
         for value in matches.get_raw(id).into_iter().flatten() {
-            wording::add_project_flag(flag, &value.to_string_lossy());
+            style::add_project_flag(flag, &value.to_string_lossy());
         }
     }
 }
@@ -210,19 +211,16 @@ impl Invocation<'_> {
                 name,
                 terminal.clone(),
             );
+            Title::set_home(&sampan_compose::convert::names::namespace(name));
             let work = async {
                 let names_volumes = matches!(
                     self.action,
                     Action::Up | Action::Down | Action::Undo | Action::Restore
                 );
                 if names_volumes {
-                    wording::load_titles(session.operator()).await;
+                    style::load_titles(session.operator()).await;
                 }
-                let lines = Box::pin(self.run_in(&session, project)).await?;
-                if self.action == Action::Up {
-                    wording::load_titles(session.operator()).await;
-                }
-                anyhow::Ok(lines)
+                Box::pin(self.run_in(&session, project)).await
             };
             let result = tokio::select! {
                 result = work => Some(result),
@@ -271,7 +269,7 @@ impl Invocation<'_> {
                 let mut request = crate::undo::request_for_app(
                     self.arguments,
                     &app,
-                    &format!("sampan compose -p {} undo", shell_word(&app.title)),
+                    command!("sampan compose undo").about(&app.app.namespace, &app.title),
                 )?;
                 request.is_strict = false;
                 return Ok(session.undo(project, request).await?);

@@ -39,6 +39,7 @@ mod secrets_encrypt;
 mod server;
 mod status;
 mod stop_all;
+mod style;
 mod time;
 mod token;
 mod tools;
@@ -49,7 +50,6 @@ mod upgrade;
 mod version;
 mod volume;
 mod why;
-mod wording;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -355,7 +355,7 @@ fn dispatch(matches: &ArgMatches) -> anyhow::Result<()> {
     for warning in unused_flags::warnings(&path, given) {
         print::warn(format_args!("sampan: warning: {warning}"));
     }
-    wording::begin(name);
+    style::begin(name, given);
     irreversible::confirm(&path, given)?;
     match find(name) {
         Some(command) => (command.run)(arguments),

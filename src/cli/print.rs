@@ -7,8 +7,6 @@ use std::io::{self, IsTerminal as _, Write};
 
 use sampan_util::text::{bounded, printable};
 
-use crate::wording::adapt;
-
 /// As long as the longest path.
 const MAX_CELL_BYTES: usize = 4096;
 
@@ -19,7 +17,7 @@ pub(crate) fn is_terminal() -> bool {
 
 /// Prints a line of the result to standard output.
 pub(crate) fn say(line: impl Display) {
-    say_styled(printable(&adapt(&line.to_string())));
+    say_styled(printable(&line.to_string()));
 }
 
 /// Like [`say`], for a line with our own escape sequences. The caller has made the rest of it [`printable`].
@@ -29,15 +27,12 @@ pub(crate) fn say_styled(line: impl Display) {
 
 /// Prints a line to standard error.
 pub(crate) fn warn(line: impl Display) {
-    write(&mut io::stderr(), printable(&adapt(&line.to_string())));
+    write(&mut io::stderr(), printable(&line.to_string()));
 }
 
 /// Aligns the columns; the first row is the header.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
-    let clean = |row: &[String; N]| {
-        row.each_ref()
-            .map(|cell| bounded(&adapt(cell), MAX_CELL_BYTES))
-    };
+    let clean = |row: &[String; N]| row.each_ref().map(|cell| bounded(cell, MAX_CELL_BYTES));
     let rows = Vec::from_iter(rows.iter().map(clean));
     let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0) + 3;
     let line = |row: &[String; N]| {

@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use sampan_backup::replaced::{self, ClusterVolumes, Kind, Listing, Needs, ReplacedData, Size};
 use sampan_client::Client;
 use sampan_config::Settings;
+use sampan_message::command;
 use sampan_types::inventory::Inventory;
 use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::inventory;
@@ -131,8 +132,9 @@ fn select<'a>(
     for path in &paths {
         anyhow::ensure!(
             found.iter().any(|data| data.path == *path),
-            "{} is not in the list of `sampan replaced`",
-            path.display()
+            "{} is not in the list of `{}`",
+            path.display(),
+            command!("sampan replaced")
         );
     }
     found.retain(|data| paths.contains(&data.path));
@@ -161,13 +163,16 @@ fn way_back(data: &ReplacedData, inventory: &Inventory) -> String {
         .iter()
         .find(|listed| listed.path.file_name() == data.path.file_name())
     {
-        return listed.command();
+        return sampan_message::Command::stored(&listed.command()).to_string();
     }
     let advice = match data.kind {
         Kind::Volume => "stop its app, and `mv` the entries back into the volume's directory",
         Kind::Replica => "mount its image read-only, and copy the files",
         Kind::Server | Kind::Store | Kind::Keys => {
-            "only by hand; prefer `sampan restore` with a backup of that time"
+            return format!(
+                "only by hand; prefer `{}` with a backup of that time",
+                command!("sampan restore")
+            );
         }
         Kind::Damaged => "none; it is kept for inspection",
     };
@@ -211,8 +216,8 @@ fn list(
             format!("{bound}{}", crate::backup::size(size.bytes)),
             sampan_api::table::human_duration(age),
             shown(data),
-            crate::wording::adapt_cell(&status),
-            crate::wording::adapt_cell(&way_back(data, inventory)),
+            status,
+            way_back(data, inventory),
         ]);
     }
     if objects.is_none() {

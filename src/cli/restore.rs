@@ -15,6 +15,7 @@ use sampan_backup::{Restore, Restored, RestoredRevocations};
 use sampan_cluster::backup::Manifest;
 use sampan_config::Settings;
 use sampan_installer::arguments::ARGUMENTS_FILE;
+use sampan_message::command;
 use sampan_pki::rotation::RestoredKeys;
 use sampan_uninstall::DEFAULT_DATA_DIR;
 use sampan_util::disk;
@@ -24,7 +25,7 @@ use sampan_volumes_backup_repository::control::Control;
 use sampan_volumes_backup_repository::restic::Restic;
 
 use crate::backup::{
-    FILE, NO_VOLUMES, describe, file_argument, passphrase, passphrase_argument, repository,
+    FILE, describe, file_argument, no_volumes, passphrase, passphrase_argument, repository,
     scratch_parent,
 };
 use crate::options::local_command;
@@ -103,9 +104,12 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     {
         print::say(format_args!(
             "The repository has snapshots of {claims} claims. Except for a bind mount with files, each volume whose directory is missing{} is restored on its node \
-             before its Pods start; `sampan volume list` shows how far that is.\n\
-             For a node that is gone: `sampan app move APP --to NODE`, or `sampan volume move --all-from OLD-NODE --to NODE`.",
-            if at.is_none() { " or outdated" } else { "" }
+             before its Pods start; `{}` shows how far that is.\n\
+             For a node that is gone: `{}`, or `{}`.",
+            if at.is_none() { " or outdated" } else { "" },
+            command!("sampan volume list"),
+            command!("sampan app move APP --to NODE"),
+            command!("sampan volume move --all-from OLD-NODE --to NODE")
         ));
     }
     Ok(())
@@ -165,7 +169,8 @@ impl Remote {
 pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
         settings.cluster_reset,
-        "option --cluster-reset-restore-path needs --cluster-reset; or use `sampan restore FILE`"
+        "option --cluster-reset-restore-path needs --cluster-reset; or use `{}`",
+        command!("sampan restore FILE")
     );
     let request = Request {
         file,
@@ -208,7 +213,8 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         anyhow::bail!(
             "nothing was changed: the server at {peer} still runs, so a restore would split the cluster in two. Stop all servers \
              first. To replace one server, join it again instead. If that address is no server of this cluster any more, use \
-             `sampan restore --force`"
+             `{}`",
+            command!("sampan restore --force")
         );
     }
     let installed = sampan_installer::Manifest::read()?;
@@ -269,9 +275,17 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
         ));
     } else if request.start {
         let started = crate::install::install(None, &[]);
-        started.context("the backup is restored, but `sampan install` failed")?;
+        started.with_context(|| {
+            format!(
+                "the backup is restored, but `{}` failed",
+                command!("sampan install")
+            )
+        })?;
     } else {
-        print::say("Start the server with `sampan install`.");
+        print::say(format_args!(
+            "Start the server with `{}`.",
+            command!("sampan install")
+        ));
     }
     tried
 }
@@ -283,7 +297,7 @@ fn stage(
     request: &Request<'_>,
 ) -> anyhow::Result<Option<Trial>> {
     if request.remote.is_none() {
-        print::say(NO_VOLUMES);
+        print::say(no_volumes());
     }
     if request.is_trial {
         return Trial::stage(restore, request.remote).map(Some);
@@ -320,9 +334,10 @@ fn report_consequences(restored: &Restored, manifest: &Manifest, settings: &Sett
         RestoredKeys::OfLaterRotation => print::say(
             "the CAs were rotated after this backup, and stay as they are now; Secrets with a ServiceAccount token must be created again",
         ),
-        RestoredKeys::PossiblyRetired => print::warn(
-            "sampan: warning: the files of this server's CA rotation are damaged, so the backup's CAs are in use. If they were rotated after the backup, credentials from before are valid again: run `sampan certificate rotate-ca` and join the other nodes again",
-        ),
+        RestoredKeys::PossiblyRetired => print::warn(format_args!(
+            "sampan: warning: the files of this server's CA rotation are damaged, so the backup's CAs are in use. If they were rotated after the backup, credentials from before are valid again: run `{}` and join the other nodes again",
+            command!("sampan certificate rotate-ca")
+        )),
     }
     if let Some(path) = &restored.damaged_name_key {
         print::warn(format_args!(
@@ -331,21 +346,26 @@ fn report_consequences(restored: &Restored, manifest: &Manifest, settings: &Sett
         ));
     }
     report_revocations(&restored.revocations);
-    for (secret, notice) in RESTORED_ACCESS {
+    for (secret, notice, list) in RESTORED_ACCESS {
         if restored.system_secrets.contains(secret) {
-            print::say(notice);
+            print::say(format_args!(
+                "{notice}: check `{}`",
+                sampan_message::Command::from(list)
+            ));
         }
     }
     if manifest.etcd || settings.etcd.is_set() {
-        print::say(
+        print::say(format_args!(
             "With --datastore-endpoint, the next start copies the restored objects to etcd, in place of the cluster there; without \
-             it they stay on this machine. Run `sampan member rejoin` on each of the other servers before you start it.",
-        );
+             it they stay on this machine. Run `{}` on each of the other servers before you start it.",
+            command!("sampan member rejoin")
+        ));
     } else if manifest.replicated {
-        print::say(
+        print::say(format_args!(
             "This server starts as the only member of its cluster. Then join the other servers to it; on one that still has its \
-             data, stop sampan and run `sampan member rejoin` first.",
-        );
+             data, stop sampan and run `{}` first.",
+            command!("sampan member rejoin")
+        ));
     }
 }
 
@@ -381,30 +401,37 @@ fn choose_server(
     Ok(*wanted != taker)
 }
 
-/// Secrets that decide who sees the cluster, and what their restore lets back in.
-const RESTORED_ACCESS: [(&str, &str); 2] = [
+/// Secrets that decide who sees the cluster, what their restore lets back in, and the command that lists it.
+const RESTORED_ACCESS: [(&str, &str, &str); 2] = [
     (
         sampan_dashboard::published::NAME,
-        "dashboard devices that were revoked after the backup can log in again: check `sampan dashboard devices`",
+        "dashboard devices that were revoked after the backup can log in again",
+        "sampan dashboard devices",
     ),
     (
         sampan_notify::target::SECRET,
-        "notification targets that were removed after the backup get messages again: check `sampan notify list`",
+        "notification targets that were removed after the backup get messages again",
+        "sampan notify list",
     ),
 ];
 
 fn report_revocations(revocations: &RestoredRevocations) {
-    const READMITTED: &str = "nodes revoked and join tokens deleted or changed after the backup may be valid again: \
-        check `kubectl get nodes` and `sampan token list`, and repeat `sampan node revoke`";
+    let readmitted = format!(
+        "nodes revoked and join tokens deleted or changed after the backup may be valid again: \
+        check `{}` and `{}`, and repeat `{}`",
+        command!("kubectl get nodes"),
+        command!("sampan token list"),
+        command!("sampan node revoke")
+    );
     match revocations {
-        RestoredRevocations::OfBackup => print::say(READMITTED),
+        RestoredRevocations::OfBackup => print::say(readmitted),
         RestoredRevocations::Kept(nodes) if nodes.is_empty() => {}
         RestoredRevocations::Kept(nodes) => print::say(format_args!(
             "these nodes were revoked after the backup, and stay revoked: {}. Secrets that you changed since have their old values again",
             nodes.join(", ")
         )),
         RestoredRevocations::Lost(error) => print::warn(format_args!(
-            "sampan: warning: cannot read the replaced state ({error:#}), so {READMITTED}"
+            "sampan: warning: cannot read the replaced state ({error:#}), so {readmitted}"
         )),
     }
 }

@@ -7,8 +7,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_client::Client;
 use sampan_diagnose::Subject;
 use sampan_diagnose::kind::{Kind, SubjectError, check_name};
+use sampan_message::{Title, command};
 use sampan_types::app::AppKind;
-use sampan_util::text::shell_word;
 use sampan_volumes_backup_commands::{AppContents, Operator, UndoRequest};
 use sampan_volumes_backup_core::plan::titles::TitleMatch;
 use sampan_volumes_backup_core::update::undo::{UndoSubject, UpdateChoice};
@@ -16,7 +16,7 @@ use sampan_volumes_backup_core::update::undo::{UndoSubject, UpdateChoice};
 use crate::connection::{self, SERVER_OPTIONS};
 use crate::options::local_command;
 use crate::volume::console::Terminal;
-use crate::{print, volume, wording};
+use crate::{print, style, volume};
 
 const SUBJECT: &str = "KIND/NAME";
 const NAMESPACE: &str = "namespace";
@@ -121,17 +121,18 @@ pub(crate) fn included(
 }
 
 /// For the command that continues an interrupted one.
-fn exclusions(matches: &ArgMatches) -> String {
-    values(matches, EXCLUDE)
-        .map(|text| format!(" --{EXCLUDE}={}", shell_word(text)))
-        .collect()
+fn with_exclusions(
+    command: sampan_message::Command,
+    matches: &ArgMatches,
+) -> sampan_message::Command {
+    values(matches, EXCLUDE).fold(command, |start, text| command!(start; "--exclude={}", text))
 }
 
 /// The undo of a whole app, by `command`.
 pub(crate) fn request_for_app(
     matches: &ArgMatches,
     contents: &AppContents,
-    command: &str,
+    command: sampan_message::Command,
 ) -> std::io::Result<UndoRequest> {
     let mut excluded = Vec::from_iter(values(matches, EXCLUDE));
     let subject = if contents.app.kind == AppKind::ComposeProject {
@@ -154,7 +155,7 @@ pub(crate) fn request_for_app(
         included: included(matches, Some(contents))?,
         excluded: volumes(excluded.into_iter(), Some(contents))?,
         is_strict: true,
-        command: format!("{command}{}", exclusions(matches)),
+        command: with_exclusions(command, matches),
     })
 }
 
@@ -190,7 +191,8 @@ async fn resolve_titles(
     for (text, name) in included.chain(values(matches, EXCLUDE).zip(&mut request.excluded)) {
         resolve(text, name)?;
     }
-    wording::add_titles(titles);
+    style::add_titles(&titles);
+    Title::set_home(&request.namespace);
     Ok(())
 }
 
@@ -208,10 +210,10 @@ fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
         Err(SubjectError::Format(_) | SubjectError::Kind(_)) => anyhow::bail!(expected),
         parsed => parsed?,
     };
-    let mut arguments = named.arguments();
+    let mut command = named.named_in("sampan undo");
     if let Some(title) = title {
         title.clone_into(&mut named.name);
-        arguments = format!("{} -n {}", shell_word(text(SUBJECT)?), named.namespace);
+        command = command!("sampan undo {} -n {}", text(SUBJECT)?, named.namespace);
     }
     let subject = match named.kind {
         Kind::PersistentVolumeClaim => UndoSubject::Claim(named.name.clone()),
@@ -221,7 +223,7 @@ fn request(matches: &ArgMatches) -> anyhow::Result<UndoRequest> {
         _ => anyhow::bail!(expected),
     };
     Ok(UndoRequest {
-        command: format!("sampan undo {arguments}{}", exclusions(matches)),
+        command: with_exclusions(command, matches),
         namespace: named.namespace,
         subject,
         choice: choice(matches),

@@ -12,6 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_client::{Client, ObjectKey};
 use sampan_config::{Settings, units};
 use sampan_diagnose::kind::check_name;
+use sampan_message::{Title, command};
 use sampan_types::inventory::UnusedVolume;
 use sampan_volumes::{claim_name, local_storage};
 use sampan_volumes_backup_commands::{Console as _, Operator, RestoredVolume, Selection};
@@ -407,8 +408,10 @@ impl Invocation<'_> {
             self.terminal.note(&format!("note: {}", volume.describe()));
         }
         if all.len() > MAX_NOTED {
-            self.terminal
-                .note("note: `sampan volume unclaimed` lists more");
+            self.terminal.note(&format!(
+                "note: `{}` lists more",
+                command!("sampan volume unclaimed")
+            ));
         }
         Ok(())
     }
@@ -427,9 +430,11 @@ impl Invocation<'_> {
         let mut volumes = self.operator.volumes().await?;
         volumes.retain(|(volume, _)| self.selects(&volume.claim_name()));
         if volumes.is_empty() {
-            print::warn(
-                "note: `sampan volume trash` and `sampan volume snapshots` list the data of deleted claims",
-            );
+            print::warn(format_args!(
+                "note: `{}` and `{}` list the data of deleted claims",
+                command!("sampan volume trash"),
+                command!("sampan volume snapshots")
+            ));
         }
         if let Some(missing) = self
             .claims
@@ -438,11 +443,14 @@ impl Invocation<'_> {
         {
             anyhow::bail!(
                 "there is no claim {} with a local-path volume",
-                claim_name(missing)
+                Title::of_key(&claim_name(missing))
             );
         }
         if Config::load(&self.client).await?.policy().is_none() {
-            print::warn("sampan: warning: volumes are not backed up; see `sampan backup setup`");
+            print::warn(format_args!(
+                "sampan: warning: volumes are not backed up; see `{}`",
+                command!("sampan backup setup")
+            ));
         }
         self.show(
             volumes.iter().map(report::volume_json).collect(),
@@ -485,7 +493,7 @@ impl Invocation<'_> {
             let snapshot = &one.snapshot;
             format!(
                 "{}: {} snapshot {}, {}, paused for {} ms",
-                snapshot.host,
+                Title::of_key(&snapshot.host),
                 snapshot.consistency.name(),
                 snapshot.short_id(),
                 size(snapshot.allocated_bytes),
@@ -595,7 +603,7 @@ impl Invocation<'_> {
                 Err(error) => {
                     self.terminal.note(&format!(
                         "sampan: cannot move {}: {error:#}",
-                        volume.claim_name()
+                        Title::of_key(&volume.claim_name())
                     ));
                     self.operator.abandon().await;
                     result = Err(Reported.into());
@@ -654,7 +662,8 @@ pub(crate) async fn status(
     let unclaimed = operator.unclaimed().await?.len();
     if unclaimed > 0 {
         lines.push(format!(
-            "unclaimed volume directories: {unclaimed}; see `sampan volume unclaimed`"
+            "unclaimed volume directories: {unclaimed}; see `{}`",
+            command!("sampan volume unclaimed")
         ));
     }
     Ok(lines)
@@ -680,7 +689,7 @@ pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup_core::task::Cap
     {
         print::warn(format_args!(
             "sampan: warning: the snapshot of {} is live, not of one instant: {why}",
-            one.snapshot.host
+            Title::of_key(&one.snapshot.host)
         ));
     }
     for taken in captured {
@@ -689,7 +698,10 @@ pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup_core::task::Cap
             taken.newer_snapshot.as_ref().zip(claim.split_once('/'))
         {
             let advice = newer.advice(namespace, name);
-            print::warn(format_args!("sampan: warning: claim {claim}: {advice}"));
+            print::warn(format_args!(
+                "sampan: warning: claim {claim}: {advice}",
+                claim = Title::of_key(claim)
+            ));
         }
     }
 }

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{ListParams, ObjectKey};
+use sampan_message::{Title, command};
 use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_util::text::one_line;
@@ -141,7 +142,10 @@ impl Operator {
                 {
                     leave("it has opted out of backups")
                 }
-                None if is_bound => leave("backups do not cover it; see `sampan volume list`"),
+                None if is_bound => leave(&format!(
+                    "backups do not cover it; see `{}`",
+                    command!("sampan volume list")
+                )),
                 found => {
                     let metadata = found.map(|(volume, _)| &volume.object.metadata);
                     if let Some(patterns) =
@@ -215,13 +219,13 @@ impl Operator {
         });
         anyhow::ensure!(
             !targets.is_empty(),
-            "nothing was changed: {} has no snapshot to restore{}; see `sampan app snapshots {}`",
+            "nothing was changed: {} has no snapshot to restore{}; see `{}`",
             app.app,
             request
                 .at
                 .map(|at| format!(" from before {at:.0}"))
                 .unwrap_or_default(),
-            app.app.arguments()
+            command!("sampan app snapshots").about(&app.app.namespace, &app.app.name)
         );
         if selection.extent.path.is_none() {
             self.check_is_one_run(app, &targets, &copies, &selection)
@@ -239,8 +243,9 @@ impl Operator {
         anyhow::ensure!(errors.is_empty(), [errors, lines].concat().join("\n"));
         lines.extend(restored.iter().filter_map(|volume| {
             Some(format!(
-                "The replaced data is kept in {}, which only root can read; `sampan replaced --remove` on that node deletes it.",
-                volume.replaced.as_ref()?
+                "The replaced data is kept in {}, which only root can read; `{}` on that node deletes it.",
+                volume.replaced.as_ref()?,
+                command!("sampan replaced --remove")
             ))
         }));
         Ok(lines)
@@ -261,7 +266,8 @@ impl Operator {
             .await?;
         anyhow::ensure!(
             nodes > 0,
-            "no `sampan compose up` on a node has saved the files of {}",
+            "no `{}` on a node has saved the files of {}",
+            command!("sampan compose up"),
             app.app
         );
         anyhow::ensure!(errors.len() < nodes, errors.join("\n"));
@@ -285,8 +291,9 @@ impl Operator {
         for name in included {
             anyhow::ensure!(
                 volumes.iter().any(|volume| is_named(volume, name)),
-                "nothing was changed: --include {name:?} names no volume of {}; see `sampan app list`",
-                app.app
+                "nothing was changed: --include {name:?} names no volume of {}; see `{}`",
+                app.app,
+                command!("sampan app list")
             );
         }
         for (volume, users) in self.users_of(&volumes).await? {
@@ -303,7 +310,11 @@ impl Operator {
                 && !included.iter().any(|name| is_named(&volume, name))
             {
                 let claim = &volume.claim.name;
-                self.console.note(&format!("{} stays as it is, because {reason}. To restore it as well, add `--include {claim}`.", app.claims[claim]));
+                self.console.note(&format!(
+                    "{} stays as it is, because {reason}. To restore it as well, add `{}`.",
+                    app.claims[claim],
+                    command!("--include {}", Title::own(claim))
+                ));
                 targets.retain(|(key, _)| *key != volume.claim);
             }
         }
@@ -328,9 +339,9 @@ impl Operator {
                 let update = self.last_update(volume).await;
                 if let Some(time) = update.filter(|time| chosen < Some(*time) && *time <= at) {
                     self.console.note(&format!(
-                        "{} has a newer snapshot, from before the update of {time:.0}. To return to that one, and to the images of that time, run `sampan app undo {}`.",
+                        "{} has a newer snapshot, from before the update of {time:.0}. To return to that one, and to the images of that time, run `{}`.",
                         app.claims[&volume.claim.name],
-                        app.app.arguments()
+                        command!("sampan app undo").about(&app.app.namespace, &app.app.name)
                     ));
                 }
             }
@@ -367,10 +378,13 @@ impl Operator {
                 .rfind(|snapshot| snapshot.host == claim_name(claim));
             if source.snapshot().map(|snapshot| &snapshot.id) != last.map(|snapshot| &snapshot.id) {
                 doubts.push(format!(
-                    "The newest copy of {title} is {}; `sampan volume restore {} -n {}` uses that.",
+                    "The newest copy of {title} is {}; `{}` uses that.",
                     self.describe(source),
-                    claim.name,
-                    claim.namespace
+                    command!(
+                        "sampan volume restore {} -n {}",
+                        Title::of(&claim.namespace, &claim.name),
+                        claim.namespace
+                    )
                 ));
             }
             doubts.extend(
@@ -385,11 +399,19 @@ impl Operator {
                     .snapshot()
                     .is_some_and(|snapshot| snapshot.time < *time)
             }) {
-                doubts.push(format!("{} has a newer snapshot, from before the update of {time:.0}; `sampan app undo {}` uses that.", app.claims[&volume.claim.name], app.app.arguments()));
+                doubts.push(format!(
+                    "{} has a newer snapshot, from before the update of {time:.0}; `{}` uses that.",
+                    app.claims[&volume.claim.name],
+                    command!("sampan app undo").about(&app.app.namespace, &app.app.name)
+                ));
             }
         }
-        let run = runs::newest(snapshots)
-            .context("a wrong clock has dated all of its snapshots; use `sampan volume restore`")?;
+        let run = runs::newest(snapshots).with_context(|| {
+            format!(
+                "a wrong clock has dated all of its snapshots; use `{}`",
+                command!("sampan volume restore")
+            )
+        })?;
         doubts.extend(run.lacking.iter().filter_map(|claim| {
             Some(format!(
                 "The newest backup run lacks {}.",

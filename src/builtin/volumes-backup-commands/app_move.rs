@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use sampan_client::nodes::annotation;
 use sampan_client::{Patch, Resource as _};
+use sampan_message::command;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_util::text::shell_word;
@@ -121,7 +122,10 @@ impl Operator {
         }
         self.snapshot_restored(&placed).await;
         if let Err(error) = self.back_up_cluster().await {
-            self.console.note(&format!("warning: the cluster's last backup has the app on its old node, so run `sampan backup now`: {error}"));
+            self.console.note(&format!(
+                "warning: the cluster's last backup has the app on its old node, so run `{}`: {error}",
+                command!("sampan backup now")
+            ));
         }
         Ok(summary(&journey, &placed))
     }
@@ -140,8 +144,12 @@ impl Operator {
                 .iter()
                 .find(|node| node["metadata"]["name"] == name)
         };
-        let destination =
-            node(to).with_context(|| format!("there is no node {to:?}; see `sampan node list`"))?;
+        let destination = node(to).with_context(|| {
+            format!(
+                "there is no node {to:?}; see `{}`",
+                command!("sampan node list")
+            )
+        })?;
         anyhow::ensure!(self.is_alive(to).await?, "node {to} is not ready");
 
         let mut home = None;

@@ -1,6 +1,7 @@
 //! Asks the owner where the copies of a claim have diverged.
 
 use sampan_client::ObjectKey;
+use sampan_message::{Command, Title, command};
 use sampan_util::text::is_unprintable;
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::lineage;
@@ -23,7 +24,7 @@ impl Operator {
         }
         self.confirm(format!(
             "More than one copy of claim {} may be the newest:\n  {}\n  {}\nUse the first?",
-            claim_name(claim),
+            Title::of_key(&claim_name(claim)),
             self.describe(source),
             rivals.join("\n  ")
         ))
@@ -49,9 +50,10 @@ impl Operator {
         rival: DataCopy<'_>,
     ) -> Option<String> {
         let mut what = self.describe(&Source::of(rival)?);
-        let restore = format!(
+        let restore = command!(
             "sampan volume restore {} -n {}",
-            claim.name, claim.namespace
+            Title::of(&claim.namespace, &claim.name),
+            claim.namespace
         );
         let command = match rival {
             DataCopy::Snapshot(snapshot) => {
@@ -59,10 +61,10 @@ impl Operator {
                     let branch = lineage::branch_name(&snapshot.cluster);
                     what += &format!(", on branch {branch} of this cluster");
                 }
-                format!("{restore} --snapshot {}", snapshot.short_id())
+                command!(restore; "--snapshot {}", snapshot.short_id())
             }
-            DataCopy::Trashed(entry) => format!("{restore} --from-trash {}", entry.volume),
-            DataCopy::Unclaimed(found) => found.command(),
+            DataCopy::Trashed(entry) => command!(restore; "--from-trash {}", entry.volume),
+            DataCopy::Unclaimed(found) => Command::stored(&found.command()),
             DataCopy::InUse(..) | DataCopy::Replica(..) => return None,
         };
         Some(format!("{what}; `{command}` uses that").replace(is_unprintable, " "))

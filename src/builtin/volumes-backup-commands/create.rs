@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVo
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
 use sampan_client::{ObjectKey, Patch, Resource as _};
+use sampan_message::{Title, command};
 use sampan_types::keys;
 use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes::local_storage::controller::persistent_volume;
@@ -117,8 +118,12 @@ impl Operator {
             Source::Trash(entry) => self.released_volume(entry).await?,
             _ => None,
         };
-        let origin = Origin::of(&source, released)
-            .with_context(|| format!("there is no copy of claim {}", claim_name(key)))?;
+        let origin = Origin::of(&source, released).with_context(|| {
+            format!(
+                "there is no copy of claim {}",
+                Title::of_key(&claim_name(key))
+            )
+        })?;
         let node = self.choose_node(&origin.node, node).await?;
         check_node(&source, node.metadata.name.as_deref().unwrap_or_default())?;
         self.console
@@ -143,7 +148,7 @@ impl Operator {
         let placed = filled.with_context(|| {
             format!(
                 "claim {} stays Pending until this command is run again",
-                claim_name(key)
+                Title::of_key(&claim_name(key))
             )
         })?;
         self.forget_source(&source).await;
@@ -194,7 +199,8 @@ impl Operator {
             namespace.metadata.name = Some(name.to_owned());
             self.client.create(&namespace).await?;
             self.console.note(&format!(
-                "note: created the namespace {name}; `sampan restore --namespace {name}` brings back its other objects"
+                "note: created the namespace {name}; `{}` brings back its other objects",
+                command!("sampan restore --namespace {}", name)
             ));
         }
         Ok(())

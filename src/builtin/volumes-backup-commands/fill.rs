@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use sampan_client::ObjectKey;
+use sampan_message::Title;
 use sampan_volumes::position;
 use sampan_volumes_backup_core::{Volume, uses_any};
 use sampan_volumes_backup_node::fetch::Directory;
@@ -44,7 +45,7 @@ impl Operator {
                 && volume.replicated().is_none()
                 && volume.path.try_exists()?,
             "claim {} has no local-path volume on this machine",
-            claim.name
+            Title::of(&claim.namespace, &claim.name)
         );
         let pods = self.pods(&claim.namespace).await?;
         anyhow::ensure!(
@@ -52,7 +53,7 @@ impl Operator {
                 .iter()
                 .any(|pod| uses_any(pod, std::slice::from_ref(&volume))),
             "a Pod uses claim {}",
-            claim.name
+            Title::of(&claim.namespace, &claim.name)
         );
         Ok(volume)
     }

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::objects::controller_of;
 use sampan_client::pod::{self, node_of};
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, Resource as _, Waiter, optional};
+use sampan_message::{Title, command};
 use sampan_types::keys;
 use sampan_volumes::{claim_of, claims_in_use, has_controller};
 use sampan_volumes_backup_core::plan::protection::check_survives;
@@ -259,7 +260,7 @@ impl Operator {
                 None => anyhow::ensure!(
                     !held.contains(&key),
                     "claim {} was deleted meanwhile; run the command again",
-                    key.name
+                    Title::of(&key.namespace, &key.name)
                 ),
             }
         }
@@ -524,7 +525,10 @@ impl Operator {
             }
             if began.elapsed() > START_TIMEOUT || deleted.len() > MAX_MISPLACED {
                 let (name, namespace) = (&hold.record.claims[0], &hold.record.namespace);
-                self.console.note(&format!("warning: the data is in place, but no Pod runs on it yet; see `sampan why pvc/{name} -n {namespace}`"));
+                self.console.note(&format!(
+                    "warning: the data is in place, but no Pod runs on it yet; see `{}`",
+                    command!("sampan why pvc/{} -n {}", name, namespace)
+                ));
                 break;
             }
             for pod in &misplaced {

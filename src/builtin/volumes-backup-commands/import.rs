@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, PersistentVolume
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use sampan_client::nodes::is_ready;
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, optional, pod};
+use sampan_message::{Title, command};
 use sampan_types::replicated::ReplicatedVolume;
 use sampan_volumes::local_storage::directory;
 use sampan_volumes::{claim_of, sharing};
@@ -54,7 +55,7 @@ impl Operator {
         anyhow::ensure!(
             claim_of(&object).as_ref() == Some(key),
             "claim {} is not bound",
-            key.name
+            Title::of(&key.namespace, &key.name)
         );
 
         let all: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
@@ -142,9 +143,10 @@ impl Operator {
         self.delete_misplaced_pods(source).await?;
         self.start_pods(hold).await?;
 
-        self.console.note(
-            "run `sampan backup` now, because earlier backups of the cluster refer to the original",
-        );
+        self.console.note(&format!(
+            "run `{}` now, because earlier backups of the cluster refer to the original",
+            command!("sampan backup")
+        ));
         Ok(vec![RestoredVolume {
             claim: source.claim_name(),
             node: source.node.clone(),

@@ -43,6 +43,7 @@ use parking_lot::Mutex;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Waiter};
 use sampan_config::Settings;
+use sampan_message::{Title, command};
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::coverage::{self, UncoveredData};
 use sampan_volumes_backup_core::listing::Listing;
@@ -296,9 +297,10 @@ impl Operator {
                 tried.extend(names(&group));
                 match self.capture(&group, chosen).await {
                     Ok(more) => captured.extend(more),
-                    Err(error) => {
-                        errors.push(format!("cannot back up {}: {error:#}", volume.claim_name()))
-                    }
+                    Err(error) => errors.push(format!(
+                        "cannot back up {}: {error:#}",
+                        Title::of_key(&volume.claim_name())
+                    )),
                 }
             }
         }
@@ -397,8 +399,10 @@ impl Operator {
             one.is_foreign(&cluster) || (one.cluster.is_empty() && !nodes.contains(&one.node))
         };
         let mut warnings = Vec::from_iter(all.iter().rfind(is_foreign).map(|one| format!(
-            "the repository holds backups of another cluster, last written by node {} at {:.0}; to bring that cluster back, use `sampan restore --from REPOSITORY --at {}`",
-            one.node, one.time, one.time
+            "the repository holds backups of another cluster, last written by node {} at {:.0}; to bring that cluster back, use `{}`",
+            one.node,
+            one.time,
+            command!("sampan restore --from REPOSITORY --at {}", one.time)
         )));
         for node in nodes {
             match self.run(&node, Action::Probe).await {
@@ -511,18 +515,28 @@ impl Operator {
         let claim = self.claim(key).await?.with_context(|| {
             format!(
                 "there is no claim {} in namespace {}",
-                key.name, key.namespace
+                Title::of(&key.namespace, &key.name),
+                key.namespace
             )
         })?;
         let name = claim
             .spec
             .and_then(|spec| spec.volume_name)
             .filter(|name| !name.is_empty());
-        let name = name.with_context(|| format!("claim {} has no volume yet", claim_name(key)))?;
+        let name = name.with_context(|| {
+            format!(
+                "claim {} has no volume yet",
+                Title::of_key(&claim_name(key))
+            )
+        })?;
         let volume = Volume::get(&self.client, &name)
             .await?
             .filter(|volume| volume.claim == *key);
-        volume.with_context(|| format!("claim {} has no local-path volume, nor a replicated one, nor a static one that is backed up; see `sampan volume list`", claim_name(key)))
+        volume.with_context(|| format!(
+            "claim {} has no local-path volume, nor a replicated one, nor a static one that is backed up; see `{}`",
+            Title::of_key(&claim_name(key)),
+            command!("sampan volume list")
+        ))
     }
 
     /// Does all that can be done while the Pods run.
@@ -555,16 +569,20 @@ impl Operator {
             }
             Source::Trash(entry) if entry.unclaimed_path.is_some() => format!(
                 "the unclaimed data of {} from {}:{}",
-                entry.claim,
+                Title::of_key(&entry.claim),
                 entry.node,
                 entry.path().display()
             ),
             Source::Trash(entry) => format!(
                 "the data of {} from the trash, deleted at {:.0}",
-                entry.claim, entry.deleted
+                Title::of_key(&entry.claim),
+                entry.deleted
             ),
             Source::BeforeUpdate(id) => format!("the copy from before update {id:.8}"),
-            Source::Empty(claim) => format!("an EMPTY volume, because {claim} has no snapshot"),
+            Source::Empty(claim) => format!(
+                "an EMPTY volume, because {claim} has no snapshot",
+                claim = Title::of_key(claim)
+            ),
         }
     }
 

@@ -11,6 +11,7 @@ use sampan_api::meta::{self, items, text};
 use sampan_client::nodes::annotation;
 use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_client::{Client, Error, ObjectKey, Patch, optional};
+use sampan_message::{Title, command};
 use sampan_types::inventory::Reason;
 use sampan_types::keys;
 use sampan_volumes::claim_name;
@@ -117,19 +118,19 @@ impl Operator {
                 .map(|volume| (volume.claim.clone(), volume.describe())),
         );
         let command = |claim: &str| {
-            format!(
-                "sampan volume restore {} -n {namespace}",
-                &claim[prefix.len()..]
+            command!(
+                "sampan volume restore {} -n {}",
+                Title::of(namespace, &claim[prefix.len()..]),
+                namespace
             )
         };
         let mut named = BTreeSet::from_iter(unused.iter().map(|volume| volume.volume.clone()));
         for entry in trash {
             if named.insert(entry.persistent_volume.unwrap_or(entry.volume.clone())) {
                 let line = format!(
-                    "data of claim {} is in the trash; `{} --from-trash {}` brings it back",
-                    entry.claim,
-                    command(&entry.claim),
-                    entry.volume
+                    "data of claim {} is in the trash; `{}` brings it back",
+                    Title::of_key(&entry.claim),
+                    command!(command(&entry.claim); "--from-trash {}", entry.volume)
                 );
                 lines.push((entry.claim, line));
             }
@@ -149,10 +150,9 @@ impl Operator {
             let key = ObjectKey::new(namespace, &snapshot.host[prefix.len()..]);
             if named.insert(snapshot.volume.clone()) && !self.was_restored(&key).await? {
                 let line = format!(
-                    "an earlier volume's data is in {}; `{} --snapshot {}` brings it back",
+                    "an earlier volume's data is in {}; `{}` brings it back",
                     self.console.describe(snapshot),
-                    command(&snapshot.host),
-                    snapshot.short_id()
+                    command!(command(&snapshot.host); "--snapshot {}", snapshot.short_id())
                 );
                 lines.push((snapshot.host.clone(), line));
             }
@@ -287,7 +287,11 @@ impl Operator {
             if self.is_free(&ObjectKey::new(namespace, name)).await? {
                 missing.push(object);
             } else if present["spec"]["volumeName"] != object.saved["spec"]["volumeName"] {
-                self.console.note(&format!("note: claim {name} was created again, and keeps its present data; `sampan volume restore {name} -n {namespace}` replaces that"));
+                self.console.note(&format!(
+                    "note: claim {name} was created again, and keeps its present data; `{}` replaces that",
+                    command!("sampan volume restore {} -n {}", Title::of(namespace, name), namespace),
+                    name = Title::of(namespace, name)
+                ));
             }
         }
         Ok((missing, uids))
@@ -390,8 +394,9 @@ impl Operator {
                     sources.push((key, claim, source));
                 }
                 Err(reason) => errors.push(format!(
-                    "claim {} was not created: {reason}. `sampan volume restore` restores it by itself; a claim that you create starts empty",
-                    key.name
+                    "claim {} was not created: {reason}. `{}` restores it by itself; a claim that you create starts empty",
+                    Title::of(&key.namespace, &key.name),
+                    command!("sampan volume restore")
                 )),
             }
         }
@@ -402,8 +407,10 @@ impl Operator {
         });
         for (key, claim, source) in sources {
             for line in copies.alternatives(key, source.as_ref()) {
-                self.console
-                    .note(&format!("note: {line} to `sampan volume restore`"));
+                self.console.note(&format!(
+                    "note: {line} to `{}`",
+                    command!("sampan volume restore")
+                ));
             }
             let mut manifest = claim.manifest();
             let Some(source) = source else {
@@ -414,7 +421,7 @@ impl Operator {
                 }
                 self.console.note(&format!(
                     "warning: claim {} starts EMPTY, because no copy of its data was found",
-                    key.name
+                    Title::of(&key.namespace, &key.name)
                 ));
                 meta::remove(&mut manifest, &["spec", "volumeName"]);
                 self.create_object(claim, manifest).await?;
@@ -463,7 +470,7 @@ impl Operator {
         self.create_object(claim, claim.manifest()).await?;
         self.console.note(&format!(
             "claim {} has its retained volume {name} again",
-            key.name
+            Title::of(&key.namespace, &key.name)
         ));
         Ok(true)
     }

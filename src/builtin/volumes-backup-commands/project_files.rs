@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Secret};
 use sampan_api::json::Json as _;
 use sampan_client::nodes::annotation;
 use sampan_client::{DeleteOptions, Patch, optional};
+use sampan_message::{Title, command};
 use sampan_types::app::AppKind;
 use sampan_types::backup::RECOVER_IN_USE;
 use sampan_types::keys;
@@ -278,10 +279,13 @@ impl Operator {
             .filter(|volume| report.written.first.contains(&volume.path))
         {
             self.console.note(&format!(
-                "warning: {} is as the last `up` saw it; `sampan volume restore {} -n {}` brings back its last snapshot",
+                "warning: {} is as the last `up` saw it; `{}` brings back its last snapshot",
                 volume.path.display(),
-                volume.claim.name,
-                volume.claim.namespace
+                command!(
+                    "sampan volume restore {} -n {}",
+                    Title::of(&volume.claim.namespace, &volume.claim.name),
+                    volume.claim.namespace
+                )
             ));
         }
         Ok(report)

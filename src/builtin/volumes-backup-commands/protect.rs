@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use sampan_client::{ObjectKey, Recorder};
+use sampan_message::command;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::task::Action;
 use sampan_volumes_backup_core::update::record::{ImageRecord, Update, UpdateKind};
@@ -51,7 +52,12 @@ impl Operator {
             return Ok(None);
         }
         let volume = self.volume_of(key).await?;
-        max_pause(&volume).context("snapshots before updates are off; `sampan backup setup --before-updates=true` turns them on")?;
+        max_pause(&volume).with_context(|| {
+            format!(
+                "snapshots before updates are off; `{}` turns them on",
+                command!("sampan backup setup --before-updates=true")
+            )
+        })?;
         // This shows that its node is up, and new enough.
         self.image_record(&volume).await?;
         Ok(Some(volume))

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use sampan_client::{ObjectKey, optional, pod};
+use sampan_message::{Title, command};
 use sampan_types::backup::Consistency;
 use sampan_types::keys;
 use sampan_volumes::REPLACED;
@@ -37,8 +38,10 @@ impl Operator {
         let mut volumes = self.group(claim, &hold, &pods).await?;
         volumes.retain(|volume| volume.node != to);
         if volumes.is_empty() {
-            self.console
-                .note(&format!("claim {} is on node {to} already", claim.name));
+            self.console.note(&format!(
+                "claim {} is on node {to} already",
+                Title::of(&claim.namespace, &claim.name)
+            ));
             if hold.exists() {
                 self.start_pods(hold).await?;
             }
@@ -88,8 +91,10 @@ impl Operator {
         } = relocate::plan(&volumes, &dead, &copies, selection)?;
         for (volume, source) in &moving {
             for line in copies.alternatives(&volume.claim, Some(source)) {
-                self.console
-                    .note(&format!("note: {line} to `sampan volume restore`"));
+                self.console.note(&format!(
+                    "note: {line} to `{}`",
+                    command!("sampan volume restore")
+                ));
             }
             if selection.is_newest() {
                 self.confirm_choice(&copies.of_volume(&volume.name), &volume.claim, source)
@@ -173,7 +178,10 @@ impl Operator {
                     snapshot.volume == volume.name && snapshot.consistency == Consistency::Stopped
                 });
                 let snapshot = snapshot.with_context(|| {
-                    format!("something still writes to claim {}", volume.claim_name())
+                    format!(
+                        "something still writes to claim {}",
+                        Title::of_key(&volume.claim_name())
+                    )
                 })?;
                 sources.push((volume, Source::whole(snapshot.clone())));
             }
@@ -269,8 +277,9 @@ fn check_fits(pod: &Pod, node: &Node) -> anyhow::Result<()> {
             .is_some_and(|labels| labels.get(key) == Some(value));
         anyhow::ensure!(
             has_label,
-            "nothing was moved: Pod {} has the nodeSelector {key}={value}, which node {name} does not match; change it in the workload first, or for a Compose project use `sampan app move`",
-            pod::name(pod)
+            "nothing was moved: Pod {} has the nodeSelector {key}={value}, which node {name} does not match; change it in the workload first, or for a Compose project use `{}`",
+            pod::name(pod),
+            command!("sampan app move")
         );
     }
     Ok(())

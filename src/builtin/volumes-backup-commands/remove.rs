@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use sampan_api::Target;
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, ListParams, ObjectKey, Propagation, Waiter, optional};
+use sampan_message::{Title, command};
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::namespace::SavedObject;
@@ -204,8 +205,9 @@ impl Operator {
         while self.present(object).await?.is_some() {
             anyhow::ensure!(
                 began.elapsed() < timeout,
-                "{} is still being deleted; see `sampan why`",
-                object.title()
+                "{} is still being deleted; see `{}`",
+                object.title(),
+                command!("sampan why")
             );
             self.phase(&format!("removing {}", object.title()));
             changes.wait().await;
@@ -259,7 +261,9 @@ impl Operator {
             .filter(|claim| !trashed.contains(claim))
         {
             self.console.note(&format!(
-                "warning: {claim} is not in the trash yet, or its disk was too full; see `sampan volume trash`"
+                "warning: {claim} is not in the trash yet, or its disk was too full; see `{}`",
+                command!("sampan volume trash"),
+                claim = Title::of_key(&claim)
             ));
         }
         Ok(())

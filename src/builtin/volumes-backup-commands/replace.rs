@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use sampan_client::nodes::annotation;
+use sampan_message::{Title, command};
 use sampan_types::keys;
 use sampan_types::replicated::ReplicatedVolume;
 use sampan_volumes_backup_core::plan::source::Source;
@@ -55,15 +56,17 @@ impl Operator {
                 && self.last_update(volume).await > Some(snapshot.time)
             {
                 others += &format!(
-                    "\nClaim {} has a newer snapshot from before an update; see `sampan volume snapshots`, or use `sampan undo`.",
-                    volume.claim.name
+                    "\nClaim {} has a newer snapshot from before an update; see `{}`, or use `{}`.",
+                    Title::of(&volume.claim.namespace, &volume.claim.name),
+                    command!("sampan volume snapshots"),
+                    command!("sampan undo")
                 );
             }
         }
         if let Some(contents) = self.app.get().filter(|_| selection.at.is_some())
             && self.may_have_had_update(&volumes).await
         {
-            let undo = format!("sampan app undo {}", contents.app.arguments());
+            let undo = crate::undo::undo_command(&contents.app);
             others += &format!(
                 "\nThe images stay as they are. If a newer version wrote that data, the older one that runs now may damage it: \
                  answer no, and first return to the newer version, after an undo with `{undo} --redo`.\n\
@@ -160,9 +163,12 @@ impl Operator {
             } else if !self.is_alive(node).await? {
                 anyhow::ensure!(
                     source.rebinds(volume),
-                    "node {node} is not ready; if it is dead, use `sampan volume move {} -n {} --to NODE`",
-                    claim.name,
-                    claim.namespace
+                    "node {node} is not ready; if it is dead, use `{}`",
+                    command!(
+                        "sampan volume move {} -n {} --to NODE",
+                        Title::of(&claim.namespace, &claim.name),
+                        claim.namespace
+                    )
                 );
                 dead.push(node.clone());
             }

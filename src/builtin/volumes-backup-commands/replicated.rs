@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::{DeleteOptions, ObjectKey, Patch, Waiter, crd};
+use sampan_message::{Command, Title, command};
 use sampan_replication::host::data_path;
 use sampan_types::keys;
 use sampan_types::replicated::{Phase, ReplicatedVolume, Spec};
@@ -104,7 +105,11 @@ impl Operator {
 
         let volume = match self.create_replicated(spec).await {
             Err(error) if error.is::<NoPlacement>() => {
-                self.console.note(&format!("warning: claim {} is restored with only ONE copy: {error}. Later, use `sampan volume convert`", claim.name));
+                self.console.note(&format!(
+                    "warning: claim {} is restored with only ONE copy: {error}. Later, use `{}`",
+                    Title::of(&claim.namespace, &claim.name),
+                    command!("sampan volume convert")
+                ));
                 return Ok(None);
             }
             created => created?,
@@ -211,7 +216,11 @@ impl Operator {
             }
             let status = volume.status;
             let latest = match status.remedy.filter(|_| status.stuck) {
-                Some(command) => format!("{}; `{command}` forces it", status.message),
+                Some(command) => format!(
+                    "{}; `{}` forces it",
+                    status.message,
+                    Command::stored(&command)
+                ),
                 None => status.message,
             };
             if latest != message {
@@ -258,7 +267,9 @@ impl Operator {
 
     pub(super) fn note_trashed(&self, name: &str) {
         self.console.note(&format!(
-            "the former volume {name} keeps its space until `sampan volume trash --empty`; run `sampan backup` now, because earlier backups of the cluster refer to it"
+            "the former volume {name} keeps its space until `{}`; run `{}` now, because earlier backups of the cluster refer to it",
+            command!("sampan volume trash --empty"),
+            command!("sampan backup")
         ));
     }
 

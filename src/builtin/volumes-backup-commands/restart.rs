@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, Patch, Waiter, optional};
+use sampan_message::command;
 use sampan_types::app::workload_of;
 use sampan_volumes_backup_core::update::workload::{has_ended, is_top};
 use sampan_volumes_backup_core::workloads::target;
@@ -115,9 +116,9 @@ impl Operator {
             };
             anyhow::ensure!(
                 began.elapsed() < READY_TIMEOUT,
-                "{} is not ready after 10 minutes; see `sampan why {} -n {namespace}`",
+                "{} is not ready after 10 minutes; see `{}`",
                 workload_of(workload),
-                workload_of(workload)
+                command!("sampan why {} -n {}", workload_of(workload), namespace)
             );
             self.phase(&format!("restarting {}", workload_of(workload)));
             changes.wait().await;

@@ -4,6 +4,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use sampan_client::nodes::{annotation, is_ready};
 use sampan_client::{ListParams, ObjectKey};
+use sampan_message::Title;
 use sampan_types::keys;
 use sampan_volumes::claim_name;
 use sampan_volumes::local_storage::claim::ClaimTemplate;
@@ -49,7 +50,7 @@ impl Operator {
         for (claim, error) in plan.skipped {
             self.console.note(&format!(
                 "warning: claim {} is left as it is",
-                claim_name(&claim)
+                Title::of_key(&claim_name(&claim))
             ));
             errors.push(error.to_string());
         }
@@ -120,7 +121,7 @@ impl Operator {
         anyhow::ensure!(
             self.is_free(new).await?,
             "claim {} exists; choose another name",
-            claim_name(new)
+            Title::of_key(&claim_name(new))
         );
         let mut copies = self.copies(std::slice::from_ref(source), selection).await?;
         // The trash has only the original, which goes to another claim only on request.

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use sampan_message::Title;
 use sampan_volumes::position;
 use sampan_volumes_backup_core::plan::restore;
 use sampan_volumes_backup_core::plan::source::Copies;
@@ -50,12 +51,14 @@ pub fn set_aside(
                 "note: claim {claim} gets its snapshot {} of {:.0}; this machine's older directory is kept in {} until you remove it",
                 snapshot.short_id(),
                 snapshot.time,
-                aside.display()
+                aside.display(),
+                claim = Title::of_key(&claim)
             ));
         } else if let Some(newer) = copies.newer_than(volume, position.as_ref()) {
             let advice = newer.advice(&volume.claim.namespace, &volume.claim.name);
             report(format!(
-                "warning: claim {claim} keeps its directory, but {advice}"
+                "warning: claim {claim} keeps its directory, but {advice}",
+                claim = Title::of_key(&claim)
             ));
         }
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::{ObjectKey, Waiter};
+use sampan_message::{Title, command};
 use sampan_volumes::claim_name;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use sampan_volumes_backup_core::Volume;
@@ -103,11 +104,12 @@ impl Operator {
                     || self.ready_node(&volume.node).await.is_err()
                 {
                     self.console.note(&format!(
-                        "note: the released volume {} of {} still has its data in {}:{}; to use it, create the claim again and run `sampan why` on it",
+                        "note: the released volume {} of {} still has its data in {}:{}; to use it, create the claim again and run `{}` on it",
                         volume.name,
-                        volume.claim_name(),
+                        Title::of_key(&volume.claim_name()),
                         volume.node,
-                        volume.path.display()
+                        volume.path.display(),
+                        command!("sampan why")
                     ));
                     break;
                 }

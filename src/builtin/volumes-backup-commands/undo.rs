@@ -16,6 +16,7 @@ mod workloads;
 
 use anyhow::Context as _;
 use sampan_client::ObjectKey;
+use sampan_message::{Command, Style, Title, command};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Source;
 use sampan_volumes_backup_core::update::record::Update;
@@ -40,6 +41,11 @@ pub struct ConfirmedUndo {
     /// What to print once it is done.
     pub summary: String,
     hold: Hold,
+}
+
+/// The command that undoes the last update of a whole app.
+pub(crate) fn undo_command(app: &sampan_types::app::App) -> Command {
+    command!("sampan app undo").about(&app.namespace, &app.name)
 }
 
 impl Operator {
@@ -108,8 +114,10 @@ impl Operator {
                 .iter()
                 .any(|name| sharing::is_named(&volume, name))
             {
-                summary +=
-                    &format!(" That includes claim {claim}, for which --exclude came too late.");
+                summary += &format!(
+                    " That includes claim {claim}, for which --exclude came too late.",
+                    claim = Title::own(claim)
+                );
             }
         }
         Ok(ConfirmedUndo {
@@ -158,7 +166,7 @@ impl Operator {
             .stop_and_prepare(
                 &mut hold,
                 &sources,
-                &request.command_to_continue(&plan),
+                &request.command_to_continue(&plan).render(&Style::PLAIN),
                 &dead,
             )
             .await?;
@@ -169,8 +177,10 @@ impl Operator {
         let restored = self.exchange(&mut hold, prepared).await?;
         for (claim, volume) in plan.updates.keys().zip(&restored) {
             if let Some(path) = &volume.replaced {
-                self.console
-                    .note(&format!("the replaced data of {claim} is kept in {path}"));
+                self.console.note(&format!(
+                    "the replaced data of {claim} is kept in {path}",
+                    claim = Title::own(claim)
+                ));
             }
         }
         self.revert_workloads(&request.namespace, &plan).await?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use sampan_client::ListParams;
+use sampan_message::Title;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::overlap::Overlap;
 use sampan_volumes_backup_core::plan::users::{ClusterObjects, Mount, VolumeUser, batches};
@@ -83,7 +84,11 @@ impl Operator {
             };
             match self.run(&volume.node, action).await {
                 Err(error) if error.is::<NotReady>() || error.is::<OlderNode>() => {
-                    self.console.note(&format!("note: node {} is down or runs an older version, so an app that uses claim {} through a link goes unnoticed", volume.node, volume.claim.name));
+                    self.console.note(&format!(
+                        "note: node {} is down or runs an older version, so an app that uses claim {} through a link goes unnoticed",
+                        volume.node,
+                        Title::of(&volume.claim.namespace, &volume.claim.name)
+                    ));
                     return Ok(by_name(volume, paths));
                 }
                 outcome => overlaps.extend(outcome?.overlaps),

@@ -1,6 +1,7 @@
 //! The decisions that can lose data, as pure functions of what was observed. The operator and the controller carry them out.
 
-use sampan_types::keys;
+use sampan_message::{Command, Title, command};
+use sampan_types::keys::BACKUP_STATUS;
 
 pub mod app_move;
 pub mod apps;
@@ -30,7 +31,9 @@ pub mod versions;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error(
-        "the repository holds no {wanted} of claim {claim}{hint}; see `sampan volume snapshots`"
+        "the repository holds no {wanted} of claim {claim}{hint}; see `{}`",
+        command!("sampan volume snapshots"),
+        claim = Title::of_key(claim)
     )]
     NoSnapshot {
         wanted: String,
@@ -42,17 +45,20 @@ pub enum PlanError {
     )]
     Unreadable { count: usize, ids: String },
     #[error(
-        "the repository lists no backup of this cluster, so it may not be the right one or not all there; check it, or run `sampan backup` if it is new"
+        "the repository lists no backup of this cluster, so it may not be the right one or not all there; check it, or run `{}` if it is new",
+        command!("sampan backup")
     )]
     ClusterNotListed,
     #[error(
-        "the repository does not list the last snapshot of claim {claim}; check that it is the right one and all there, or restore another with --at or --snapshot. If that snapshot is lost for good, run `kubectl annotate pv {volume} {annotation}-`",
-        annotation = keys::BACKUP_STATUS
+        "the repository does not list the last snapshot of claim {claim}; check that it is the right one and all there, or restore another with --at or --snapshot. If that snapshot is lost for good, run `{}`",
+        command!("kubectl annotate pv {} {}-", volume, BACKUP_STATUS),
+        claim = Title::of_key(claim)
     )]
     SnapshotNotListed { claim: String, volume: String },
     #[error(
-        "the annotation {annotation} of volume {volume} could not be read, so the last snapshot of claim {claim} is unknown; back it up, restore with --at or --snapshot, or run `kubectl annotate pv {volume} {annotation}-`",
-        annotation = keys::BACKUP_STATUS
+        "the annotation {BACKUP_STATUS} of volume {volume} could not be read, so the last snapshot of claim {claim} is unknown; back it up, restore with --at or --snapshot, or run `{}`",
+        command!("kubectl annotate pv {} {}-", volume, BACKUP_STATUS),
+        claim = Title::of_key(claim)
     )]
     StatusLost { claim: String, volume: String },
     #[error("cannot tell whether {path} exists: {reason}")]
@@ -60,7 +66,8 @@ pub enum PlanError {
     #[error("the volume's data is in {0}, without a readable record; move that directory back")]
     UnrecordedTrash(String),
     #[error(
-        "node {0} does not report its trash, which may hold the data; start it, or `kubectl delete node {0}` if it is gone"
+        "node {0} does not report its trash, which may hold the data; start it, or `{node}` if it is gone",
+        node = command!("kubectl delete node {}", _0)
     )]
     SilentNode(String),
     #[error("the repository holds several clusters; choose the last backup of one:{0}")]
@@ -72,25 +79,35 @@ pub enum PlanError {
     #[error("the repository holds no branch {0}; it has:{1}")]
     NoBranch(String, String),
     #[error(
-        "the trash holds no volume {volume} of claim {claim}; see `sampan volume trash` and `sampan volume unclaimed`"
+        "the trash holds no volume {volume} of claim {claim}; see `{}` and `{}`",
+        command!("sampan volume trash"),
+        command!("sampan volume unclaimed"),
+        claim = Title::of_key(claim)
     )]
     NotInTrash { volume: String, claim: String },
     #[error("snapshot {0} is incomplete: its backup failed. Add --partial to restore what it has")]
     Incomplete(String),
     #[error(
-        "snapshot {0} is of a single file, and fits only the volume that `sampan compose up` makes if that file exists. Create an empty one first"
+        "snapshot {0} is of a single file, and fits only the volume that `{up}` makes if that file exists. Create an empty one first",
+        up = command!("sampan compose up")
     )]
     SnapshotOfFile(String),
-    #[error("--node applies only to a new claim; use `sampan volume move`")]
+    #[error(
+        "--node applies only to a new claim; use `{}`",
+        command!("sampan volume move")
+    )]
     NodeOfExistingClaim,
     #[error("--path needs an existing claim, or --to-claim")]
     PathOfDeletedClaim,
     #[error(
-        "nothing was changed: restore claim {0} by itself first, because its data is in the trash"
+        "nothing was changed: restore claim {claim} by itself first, because its data is in the trash",
+        claim = Title::of_key(_0)
     )]
     TrashAtRisk(String),
     #[error(
-        "the deleted data of {claim} is in the trash of node {holder}, not {node}; restore it there with --to-claim or `sampan volume move`, or choose a snapshot with --snapshot"
+        "the deleted data of {claim} is in the trash of node {holder}, not {node}; restore it there with --to-claim or `{}`, or choose a snapshot with --snapshot",
+        command!("sampan volume move"),
+        claim = Title::of_key(claim)
     )]
     TrashElsewhere {
         claim: String,
@@ -100,22 +117,24 @@ pub enum PlanError {
     #[error("node {0} is not ready: {1}")]
     NodeLost(String, Box<Self>),
     #[error(
-        "nothing was moved: --at applies only to a dead node; use `sampan volume restore` after the move"
+        "nothing was moved: --at applies only to a dead node; use `{}` after the move",
+        command!("sampan volume restore")
     )]
     TimeOfLiveMove,
     #[error(
-        "nothing was moved: claim {0} has a static volume, which stays on its node unless `sampan app move` moves its whole app; `sampan volume restore --to-claim NEW --node NODE` makes a copy"
+        "nothing was moved: claim {claim} has a static volume, which stays on its node unless `{relocate}` moves its whole app; `{restore}` makes a copy",
+        claim = Title::of_key(_0),
+        relocate = command!("sampan app move"),
+        restore = command!("sampan volume restore --to-claim NEW --node NODE")
     )]
     StaticMove(String),
     #[error(
-        "claim {0} has a static volume, which cannot take data from the trash; use --snapshot, or --from-trash with --to-claim"
+        "claim {claim} has a static volume, which cannot take data from the trash; use --snapshot, or --from-trash with --to-claim",
+        claim = Title::of_key(_0)
     )]
     StaticFromTrash(String),
     #[error(
-        "the claim has only snapshots that are later, incomplete, or of an earlier volume or another branch; run `sampan volume restore {arguments}`, or `mkdir -p -m 777 {directory}` on that node to start empty"
+        "the claim has only snapshots that are later, incomplete, or of an earlier volume or another branch; run `{restore}`, or `{create}` on that node to start empty"
     )]
-    NeedsChoice {
-        arguments: String,
-        directory: String,
-    },
+    NeedsChoice { restore: Command, create: Command },
 }

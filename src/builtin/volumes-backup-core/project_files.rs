@@ -10,6 +10,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use sampan_client::{Client, Error, ListParams};
+use sampan_message::command;
 use sampan_types::keys;
 use sampan_util::disk;
 use sampan_volumes::SYSTEM_NAMESPACE;
@@ -79,7 +80,8 @@ pub enum RecordError {
     #[error(transparent)]
     Index(#[from] disk::Error),
     #[error(
-        "the record of the project's files is damaged at {0:?}; `sampan compose up` writes it anew"
+        "the record of the project's files is damaged at {0:?}; `{up}` writes it anew",
+        up = command!("sampan compose up")
     )]
     Damaged(PathBuf),
 }

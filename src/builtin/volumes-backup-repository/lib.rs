@@ -29,6 +29,7 @@ use k8s_openapi::api::core::v1::Secret;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sampan_client::{Client, optional};
 use sampan_config::settings::S3;
+use sampan_message::command;
 use sampan_types::backup::NAME;
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +49,10 @@ const VARIABLE_PREFIX: &str = "env.";
 
 /// The API server has responded that the repository's Secret or policy does not exist.
 #[derive(Debug, thiserror::Error)]
-#[error("no backup repository is set up; run `sampan backup setup REPOSITORY`")]
+#[error(
+    "no backup repository is set up; run `{}`",
+    command!("sampan backup setup REPOSITORY")
+)]
 pub struct NotSetUp;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

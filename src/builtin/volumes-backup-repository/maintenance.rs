@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, ListParams};
+use sampan_message::command;
 use sampan_types::backup::{ClusterJob, DELETED, Policy};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::retention;
@@ -149,7 +150,8 @@ pub async fn check(client: &Client, restic: Restic, scope: CheckScope) -> anyhow
     let (part, damage) = (next_part(config.text(CHECKED_PART)), config.text(DAMAGE));
     anyhow::ensure!(
         scope == CheckScope::All || damage.is_empty(),
-        "{damage}; after a repair, run `sampan backup check`"
+        "{damage}; after a repair, run `{}`",
+        command!("sampan backup check")
     );
 
     let mut owner = restic.clone();

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use sampan_client::{Client, DeleteOptions, optional};
+use sampan_message::command;
 use sampan_types::backup::{ClusterJob, Policy, Status};
 use sampan_volumes_backup_core::plan::retention;
 use sampan_volumes_backup_core::snapshot::{CLUSTER, Snapshot};
@@ -36,12 +37,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum OffsiteError {
-    #[error("no off-site repository is set up; run `sampan backup offsite REPOSITORY`")]
+    #[error(
+        "no off-site repository is set up; run `{}`",
+        command!("sampan backup offsite REPOSITORY")
+    )]
     NotSetUp,
     #[error("that is the cluster's first repository; name another")]
     SameRepository,
     #[error(
-        "the off-site repository is now the cluster's only one, and nodes hold its credentials; once the volumes are restored, run `sampan backup setup` with a new first repository, and change those credentials"
+        "the off-site repository is now the cluster's only one, and nodes hold its credentials; once the volumes are restored, run `{}` with a new first repository, and change those credentials",
+        command!("sampan backup setup")
     )]
     InUseByNodes,
     #[error(
@@ -52,7 +57,10 @@ enum OffsiteError {
         "the first repository skips TLS verification, which restic would apply to both; give its CA instead"
     )]
     Unverified,
-    #[error("restic left out {0} snapshots; see `sampan backup check`")]
+    #[error(
+        "restic left out {0} snapshots; see `{check}`",
+        check = command!("sampan backup check")
+    )]
     Incomplete(usize),
 }
 

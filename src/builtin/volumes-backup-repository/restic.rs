@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal};
 use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_config::settings::NodeLink;
+use sampan_message::command;
 use sampan_util::file_system::share_disk;
 use serde_json::Value;
 
@@ -85,7 +86,8 @@ pub enum Error {
         is_only_vanished: bool,
     },
     #[error(
-        "some files cannot be restored ({message}); `sampan volume restore --partial` restores the rest"
+        "some files cannot be restored ({message}); `{}` restores the rest",
+        command!("sampan volume restore --partial")
     )]
     Damaged {
         message: String,

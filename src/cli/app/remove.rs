@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use sampan_backup::Capture;
 use sampan_config::Settings;
 use sampan_data_dir::Scratch;
+use sampan_message::Title;
 use sampan_util::disk;
 use sampan_volumes_backup_commands::{AppContents, Operator};
 use sampan_volumes_backup_core::plan::apps::LookupError;
@@ -23,7 +24,7 @@ use sampan_volumes_backup_repository::branch::await_branch;
 use sampan_volumes_backup_repository::config::Config;
 
 use crate::backup::{self, scratch_parent};
-use crate::{volume, wording};
+use crate::{style, volume};
 use report::WayBack;
 
 const NO_BACKUP: &str = "no-backup";
@@ -170,13 +171,15 @@ impl Removal<'_> {
         name: &str,
         namespace: &str,
     ) -> anyhow::Result<(RemovalPlan, Option<PathBuf>)> {
-        wording::add_titles(present.titles());
+        style::add_titles(&present.titles());
         let found = present.find_app(name, namespace);
         let (name, namespace) = match &found {
             Ok(AppContents { app, title, .. }) => (title.as_str(), app.namespace.as_str()),
             Err(LookupError::Unknown(_)) => (name, namespace),
             Err(ambiguous) => anyhow::bail!("{ambiguous}"),
         };
+
+        Title::set_home(namespace);
 
         for (_, file) in earlier_files(self.settings, name, namespace)? {
             let earlier =
@@ -189,7 +192,7 @@ impl Removal<'_> {
             if let Ok(plan) = earlier.plan(&app.app, &shared)
                 && present.continues(&plan, &shared)
             {
-                wording::add_titles(earlier.titles());
+                style::add_titles(&earlier.titles());
                 return Ok((plan, Some(file)));
             }
         }

@@ -2,6 +2,7 @@
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use sampan_config::Settings;
+use sampan_message::command;
 use sampan_types::backup::ClusterJob;
 use sampan_volumes_backup_repository::config::Config;
 use sampan_volumes_backup_repository::control::Control;
@@ -46,7 +47,8 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
         let second = Restic::new(repository.clone(), settings, Control::default());
         offsite::activate(&client, first, repository, matches.get_flag(APPEND_ONLY)).await?;
         print::say(format_args!(
-            "Snapshots are now copied to {address}, which every server must be able to reach; `sampan backup offsite` waits for the copy.\nIt has the password of the first repository. Keep its address and credentials away from this cluster too."
+            "Snapshots are now copied to {address}, which every server must be able to reach; `{}` waits for the copy.\nIt has the password of the first repository. Keep its address and credentials away from this cluster too.",
+            command!("sampan backup offsite")
         ));
         if second.shared_disk(&settings.data_dir).is_some() {
             print::warn(

@@ -9,6 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_backup::Capture;
 use sampan_client::Client;
 use sampan_config::{Settings, units};
+use sampan_message::command;
 use sampan_types::backup::{ClusterJob, Policy};
 use sampan_volumes_backup_commands::Operator;
 use sampan_volumes_backup_core::Volume;
@@ -194,7 +195,12 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         .get_one::<String>(REPOSITORY)
         .or(Some(&policy.repository).filter(|address| !address.is_empty()));
     let mut repository = given(
-        address.context("name a repository; see `sampan backup setup --help`")?,
+        address.with_context(|| {
+            format!(
+                "name a repository; see `{}`",
+                command!("sampan backup setup --help")
+            )
+        })?,
         matches,
     )?;
     // As paths, they compare equal with a trailing slash.
@@ -217,12 +223,14 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
     if let Some(offsite) = config.offsite().filter(|_| !is_current) {
         anyhow::ensure!(
             Path::new(offsite) != Path::new(&repository.address),
-            "that is the off-site repository, which nodes must not reach; run `sampan backup offsite --off` first"
+            "that is the off-site repository, which nodes must not reach; run `{}` first",
+            command!("sampan backup offsite --off")
         );
         anyhow::ensure!(
             repository.password.is_empty()
                 || stored_password.as_ref() == Some(&repository.password),
-            "the off-site repository needs the present password; keep that, or run `sampan backup offsite --off` first"
+            "the off-site repository needs the present password; keep that, or run `{}` first",
+            command!("sampan backup offsite --off")
         );
     }
     let (is_given, is_stored) = (!repository.password.is_empty(), stored_password.is_some());
@@ -263,9 +271,15 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
             anyhow::anyhow!("the repository exists; give its password with --{PASSWORD_FILE}")
         }
         Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if is_current => {
-            anyhow::anyhow!("{error:#}\nIf the repository is lost for good, run `sampan backup setup --off` and set it up anew. Give --{PASSWORD_FILE} the present password, which an off-site copy still needs.")
+            anyhow::anyhow!(
+                "{error:#}\nIf the repository is lost for good, run `{}` and set it up anew. Give --{PASSWORD_FILE} the present password, which an off-site copy still needs.",
+                command!("sampan backup setup --off")
+            )
         }
-        Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if awaited => error.context("no new repository is created while volumes wait to be restored; see `sampan volume list`"),
+        Some(restic::Error::NoDirectory(_) | restic::Error::Unreachable { .. }) if awaited => error.context(format!(
+            "no new repository is created while volumes wait to be restored; see `{}`",
+            command!("sampan volume list")
+        )),
 _ => error,
     })?;
     setup::activate(&client, &prepared, policy).await?;
@@ -295,7 +309,9 @@ async fn resume_offsite(client: &Client, settings: &Settings, address: &str) {
     match resumed.await {
         Ok(()) => print::say(format_args!("The off-site copies to {address} resume.")),
         Err(error) => print::warn(format_args!(
-            "sampan: warning: the off-site copies to {address} do not resume: {error:#}\n`sampan backup setup` tries again, and `sampan backup offsite --off` forgets that repository"
+            "sampan: warning: the off-site copies to {address} do not resume: {error:#}\n`{}` tries again, and `{}` forgets that repository",
+            command!("sampan backup setup"),
+            command!("sampan backup offsite --off")
         )),
     }
 }
@@ -347,10 +363,11 @@ fn apply_options(policy: &mut Policy, matches: &ArgMatches) -> anyhow::Result<()
 
 /// Says what is backed up from now on, and what the nodes need for that.
 fn announce(restic: &Restic, settings: &Settings) {
-    print::say(
-        "The cluster and its volumes are now backed up on a schedule. Take the first backup with `sampan backup now`.\n\
+    print::say(format_args!(
+        "The cluster and its volumes are now backed up on a schedule. Take the first backup with `{}`.\n\
          Every node can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
-    );
+        command!("sampan backup now")
+    ));
     match restic.repository.directory() {
         Some(path) => print::say(format_args!(
             "Every node needs this same directory mounted at {}.",

@@ -48,19 +48,19 @@ actions! {
 
 /// Compose's other commands, and what to do instead.
 #[rustfmt::skip]
-const MISSING_COMMANDS: &[(&[&str], &str)] = &[
-    (&["build", "push", "publish", "commit", "watch"], NO_BUILD),
-    (&["create", "unpause", "wait"], "use `sampan compose up [SERVICE]`"),
-    (&["kill", "pause"], "use `sampan compose stop [SERVICE]`"),
-    (&["rm"], "use `sampan compose down [SERVICE]`, which keeps all volumes"),
-    (&["attach", "top"], "use `sampan compose exec SERVICE COMMAND` in a running service"),
-    (&["images", "port"], "use `sampan compose ps`"),
-    (&["scale"], NO_SCALE),
-    (&["cp", "export"], "use `sampan kubectl cp -n PROJECT`"),
-    (&["events"], "use `sampan kubectl events -n PROJECT`"),
-    (&["stats"], "use `sampan kubectl top pods -n PROJECT`"),
-    (&["volumes"], "use `sampan volume list -n PROJECT`"),
-    (&["version"], "use `sampan version`"),
+const MISSING_COMMANDS: &[(&[&str], &str, &str, &str)] = &[
+    (&["build", "push", "publish", "commit", "watch"], "Sampan builds no images: build it elsewhere, load it with", "sampan image import", ", and name it in `image`"),
+    (&["create", "unpause", "wait"], "use", "sampan compose up [SERVICE]", ""),
+    (&["kill", "pause"], "use", "sampan compose stop [SERVICE]", ""),
+    (&["rm"], "use", "sampan compose down [SERVICE]", ", which keeps all volumes"),
+    (&["attach", "top"], "use", "sampan compose exec SERVICE COMMAND", " in a running service"),
+    (&["images", "port"], "use", "sampan compose ps", ""),
+    (&["scale"], "set `deploy.replicas` in the file, and run", "sampan compose up", ""),
+    (&["cp", "export"], "use", "sampan kubectl cp -n PROJECT", ""),
+    (&["events"], "use", "sampan kubectl events -n PROJECT", ""),
+    (&["stats"], "use", "sampan kubectl top pods -n PROJECT", ""),
+    (&["volumes"], "use", "sampan volume list -n PROJECT", ""),
+    (&["version"], "use", "sampan version", ""),
 ];
 
 /// Compose's flags that need more of an answer than "unexpected argument".
@@ -82,11 +82,18 @@ const MISSING_FLAGS: &[(Action, &[&str], &str)] = &[
 ];
 
 /// What to do instead of a command that we lack.
-pub(super) fn advice_for(command: &str) -> &'static str {
+pub(super) fn advice_for(command: &str) -> String {
     let found = MISSING_COMMANDS
         .iter()
-        .find(|(names, _)| names.contains(&command));
-    found.map_or("see `sampan compose --help`", |(_, advice)| advice)
+        .find(|(names, ..)| names.contains(&command));
+    let (_, before, instead, after) =
+        found
+            .copied()
+            .unwrap_or((&[], "see", "sampan compose --help", ""));
+    format!(
+        "{before} `{}`{after}",
+        sampan_message::Command::from(instead)
+    )
 }
 
 pub(crate) fn cli() -> Command {

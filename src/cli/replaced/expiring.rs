@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use sampan_message::{Command, command};
 use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::trash::Trash;
 use sampan_volumes_backup_node::local_copy::{LocalCopy, Upload};
 use serde_json::{Value, json};
 
-use crate::{confirm, print, wording};
+use crate::{confirm, print};
 
 /// Without those that are being taken.
 pub(super) fn update_copies(agent_dir: &Path) -> anyhow::Result<Vec<LocalCopy>> {
@@ -24,7 +25,8 @@ pub(super) fn list(
     trash: Option<Trash>,
 ) {
     let mut rows = vec![["KIND", "AGE", "PATH", "STATUS", "WAY BACK"].map(String::from)];
-    let mut add = |kind: &str, since: Timestamp, path: &PathBuf, status: &str, command: String| {
+    let mut add = |kind: &str, since: Timestamp, path: &PathBuf, status: &str, command: Command| {
+        let command = command.to_string();
         if let Some(objects) = &mut objects {
             objects.push(json!({"kind": kind, "path": path.to_string_lossy(), "since": since, "status": status, "wayBack": command}));
             return;
@@ -33,7 +35,7 @@ pub(super) fn list(
             sampan_api::table::human_duration(Timestamp::now().duration_since(since).as_secs());
         rows.push(
             [kind, &age, &path.to_string_lossy(), status, &command]
-                .map(|text| wording::adapt_cell(text).replace(is_unprintable, "?")),
+                .map(|text| text.replace(is_unprintable, "?")),
         );
     };
     for LocalCopy {
@@ -57,9 +59,10 @@ pub(super) fn list(
                 "{}, {status}",
                 crate::backup::size(snapshot.allocated_bytes)
             ),
-            format!(
-                "sampan app undo APP -n {namespace} --before {:.8}",
-                snapshot.run
+            command!(
+                "sampan app undo APP -n {} --before {}",
+                namespace,
+                format!("{:.8}", snapshot.run)
             ),
         );
     }
@@ -69,9 +72,11 @@ pub(super) fn list(
             "trash",
             entry.deleted,
             &entry.path(),
-            "see `sampan volume trash`",
-            format!(
-                "sampan volume restore {claim} -n {namespace} --from-trash {}",
+            &format!("see `{}`", command!("sampan volume trash")),
+            command!(
+                "sampan volume restore {} -n {} --from-trash {}",
+                claim,
+                namespace,
                 entry.volume
             ),
         );

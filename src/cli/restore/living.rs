@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use sampan_api::meta::{items, text};
 use sampan_backup::{Restore, running_peers};
 use sampan_config::Settings;
+use sampan_message::command;
 use serde_json::Value;
 
 use crate::backup::relative;
@@ -36,7 +37,8 @@ pub(super) fn warn(settings: &Settings, restore: &Restore, last_write: Option<Ti
     if let Some(sign) = sign_of_life(answering.first(), last_write, Timestamp::now()) {
         print::warn(format_args!(
             "sampan: warning: {sign}. This machine becomes a second cluster beside it, with the same keys, Pods, addresses and \
-             notifications, so stop the old servers. To only try a restore, use `sampan restore --trial`"
+             notifications, so stop the old servers. To only try a restore, use `{}`",
+            command!("sampan restore --trial")
         ));
     }
 }

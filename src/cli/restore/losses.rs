@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use sampan_backup::Restore;
+use sampan_message::command;
 
 use crate::confirm;
 
@@ -43,8 +44,9 @@ fn by_resource(keys: &BTreeSet<String>) -> Vec<String> {
     let line = |(plural, names): (&str, Vec<&str>)| {
         if plural == CLAIMS {
             return format!(
-                "{plural}: {}; their data stays, see `sampan volume unclaimed` afterwards",
-                names.join(", ")
+                "{plural}: {}; their data stays, see `{}` afterwards",
+                names.join(", "),
+                command!("sampan volume unclaimed")
             );
         }
         match names.split_at_checked(MAX_NAMES) {

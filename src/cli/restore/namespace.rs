@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_config::Settings;
+use sampan_message::{Title, command};
 use sampan_volumes_backup_commands::{Console as _, Operator, SavedNamespace};
 use sampan_volumes_backup_core::plan::titles::VolumeTitles;
 use sampan_volumes_backup_core::snapshot::{self, CLUSTER};
@@ -36,10 +37,12 @@ pub(super) async fn run(
             origin,
         )
     } else {
-        let restic = operator
-            .restic()
-            .await
-            .context("without a repository, name a file of `sampan backup list`")?;
+        let restic = operator.restic().await.with_context(|| {
+            format!(
+                "without a repository, name a file of `{}`",
+                command!("sampan backup list")
+            )
+        })?;
         let password = owner_password(&client).await?;
         let mut all = restic
             .list()?
@@ -49,7 +52,10 @@ pub(super) async fn run(
         loop {
             let last = snapshot::latest(&all, matches.get_one(AT).copied(), |_| true);
             let last = last.with_context(|| {
-                format!("no backup holds anything of namespace {name}; see `sampan backup list`")
+                format!(
+                    "no backup holds anything of namespace {name}; see `{}`",
+                    command!("sampan backup list")
+                )
             })?;
             let only = std::slice::from_ref(last);
             let download = cluster::download(&restic, only, None, &scratch_parent())?;
@@ -66,10 +72,11 @@ pub(super) async fn run(
         let all = saved.objects.iter().map(|object| &object.saved);
         Vec::from_iter(all.filter(|object| object["kind"] == kind).cloned())
     };
-    crate::wording::add_titles(VolumeTitles::of(
+    crate::style::add_titles(&VolumeTitles::of(
         &of_kind("PersistentVolumeClaim"),
         &of_kind("Namespace"),
     ));
+    Title::set_home(name);
     let restored = operator.restore_namespace(&saved, &origin).await;
     terminal.clear();
     let restored = restored?;
@@ -78,7 +85,8 @@ pub(super) async fn run(
             "namespace {name} has every object of {origin}"
         )),
         0 => print::say(format_args!(
-            "No object of namespace {name} is missing, compared with {origin}.\nFor files, use `sampan app restore`. For an object that was deleted earlier, choose an older backup with --at."
+            "No object of namespace {name} is missing, compared with {origin}.\nFor files, use `{}`. For an object that was deleted earlier, choose an older backup with --at.",
+            command!("sampan app restore")
         )),
         count => print::say(format_args!("restored {count} objects of namespace {name}")),
     }

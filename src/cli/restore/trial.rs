@@ -4,6 +4,7 @@ use std::path::Path;
 
 use sampan_backup::Restore;
 use sampan_backup::trial::{self, TrialClaim, TrialRecord, WAY_OUT};
+use sampan_message::command;
 use sampan_types::backup::TrialResult;
 use sampan_volumes_backup_commands::trial as volumes;
 use sampan_volumes_backup_commands::trial::{SavedClaim, VolumeTrial};
@@ -22,9 +23,10 @@ pub(super) fn check_is_spare(data_dir: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
         !sampan_util::disk::exists(&data_dir.join("server"))?
             && volumes::volume_directories(&data_dir.join(STORAGE))?.is_empty(),
-        "nothing was changed: {} holds a server or its volumes; run the trial on a spare machine. `sampan backup rehearse` tests the \
+        "nothing was changed: {} holds a server or its volumes; run the trial on a spare machine. `{}` tests the \
          backups from here",
-        data_dir.display()
+        data_dir.display(),
+        command!("sampan backup rehearse")
     );
     Ok(())
 }

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use sampan_client::ObjectKey;
 use sampan_compose::convert::{claim_of_directory, names};
 use sampan_diagnose::kind::check_name;
+use sampan_message::command;
 use sampan_volumes_backup_commands::Operator;
 use sampan_volumes_backup_core::plan::titles::{TitleMatch, VolumeTitles, absolute};
 
-use crate::{print, wording};
+use crate::{print, style};
 
 /// The root if it is gone, as after the removal of a project's directory.
 pub(crate) fn working_dir() -> PathBuf {
@@ -44,7 +45,7 @@ pub(crate) async fn resolve(
             None => deleted_claim(&mut titles, text, namespace)?,
         });
     }
-    wording::add_titles(titles);
+    style::add_titles(&titles);
     claims.sort();
     claims.dedup();
     Ok(claims)
@@ -75,7 +76,10 @@ fn deleted_claim(
             namesakes.is_empty(),
             "say which project's {text} you mean: {namesakes}"
         );
-        anyhow::bail!("{text:?} is the name of no claim or volume; see `sampan volume list`");
+        anyhow::bail!(
+            "{text:?} is the name of no claim or volume; see `{}`",
+            command!("sampan volume list")
+        );
     };
     let directory = titles.project_directory(home).unwrap_or(&working_dir);
     let claim = ObjectKey::new(home, compose_claim(directory, text));

@@ -4,6 +4,7 @@ use std::io::{IsTerminal as _, Write as _};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use sampan_message::Title;
 use sampan_types::backup::Consistency;
 use sampan_util::text::is_unprintable;
 use sampan_volumes_backup_commands::Console;
@@ -50,7 +51,7 @@ impl Terminal {
 }
 
 fn bar(Progress { phase, done, total }: &Progress) -> String {
-    let phase = crate::wording::adapt(phase);
+    let phase = phase.clone();
     if *total == 0 {
         return phase;
     }
@@ -100,7 +101,7 @@ impl Console for Terminal {
             print::warn(question);
             anyhow::bail!("nothing was changed; without a terminal, add --yes");
         }
-        let question = sampan_util::text::printable(&crate::wording::adapt(question));
+        let question = sampan_util::text::printable(question);
         drop(write!(std::io::stderr(), "{question} [y/N] "));
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
@@ -120,8 +121,9 @@ impl Console for Terminal {
             Consistency::Frozen | Consistency::Stopped => "",
         };
         format!(
-            "snapshot {} of {host}, taken {} ({time:.0}){caveat}",
+            "snapshot {} of {}, taken {} ({time:.0}){caveat}",
             snapshot.short_id(),
+            Title::of_key(host),
             relative(*time, Timestamp::now())
         )
     }

@@ -1,6 +1,7 @@
 //! How volumes and their backups are shown.
 
 use jiff::Timestamp;
+use sampan_message::{Command, Title, command};
 use sampan_types::backup::{ClusterJob, Consistency, Status};
 use sampan_types::inventory::UnusedVolume;
 use sampan_util::text::is_unprintable;
@@ -63,8 +64,8 @@ pub(super) fn volume_table(volumes: &[(Volume, Frequency)]) -> Vec<String> {
     let row = |(volume, frequency): &(Volume, Frequency)| {
         let (claim, status) = (volume.claim.clone(), volume.status());
         [
-            claim.namespace,
-            claim.name,
+            claim.namespace.clone(),
+            Title::of(&claim.namespace, &claim.name).to_string(),
             volume.node.clone(),
             size_of(&status),
             last_success(&status),
@@ -111,7 +112,7 @@ pub(crate) fn snapshot_table(snapshots: &[Snapshot]) -> Vec<String> {
         };
         [
             one.short_id().to_owned(),
-            one.host.clone(),
+            Title::of_key(&one.host).to_string(),
             time,
             age,
             size(one.allocated_bytes),
@@ -140,7 +141,7 @@ pub(super) fn trash_table(entries: &[TrashedVolume]) -> Vec<String> {
     let now = Timestamp::now();
     let row = |one: &TrashedVolume| {
         [
-            one.claim.clone(),
+            Title::of_key(&one.claim).to_string(),
             one.volume.clone(),
             one.node.clone(),
             relative(one.deleted, now),
@@ -166,7 +167,7 @@ pub(super) fn trashed_json(one: &TrashedVolume) -> Value {
 pub(super) fn unclaimed_table(volumes: &[UnusedVolume]) -> Vec<String> {
     let row = |volume: &UnusedVolume| {
         [
-            volume.claim.clone(),
+            Title::of_key(&volume.claim).to_string(),
             volume.node.clone(),
             volume.reason.name().to_owned(),
             relative(volume.since, Timestamp::now()),
@@ -180,8 +181,7 @@ pub(super) fn unclaimed_table(volumes: &[UnusedVolume]) -> Vec<String> {
     for (row, volume) in rows.zip(volumes) {
         lines.push(row);
         lines.push(format!("  path:    {}", volume.path.display()).replace(is_unprintable, " "));
-        let command = crate::wording::adapt(&format!(" {}", volume.command()));
-        lines.push(format!("  restore:{command}"));
+        lines.push(format!("  restore: {}", Command::stored(&volume.command())));
     }
     lines
 }
@@ -196,7 +196,9 @@ pub(super) fn unclaimed_json(volume: &UnusedVolume) -> Value {
 pub(super) fn restored_lines(one: &RestoredVolume) -> Vec<String> {
     let mut lines = vec![format!(
         "The data of {} on node {} is now {}.",
-        one.claim, one.node, one.source
+        Title::of_key(&one.claim),
+        one.node,
+        one.source
     )];
     lines.extend(
         one.replaced
@@ -233,10 +235,12 @@ pub(crate) fn status_lines(
     };
     let mut lines = Vec::from_iter(ClusterJob::ALL.into_iter().filter_map(failed));
     let Some(policy) = config.policy() else {
-        lines
-            .extend((!volumes.is_empty()).then(|| {
-                "backup: volumes are not backed up; see `sampan backup setup`".to_owned()
-            }));
+        lines.extend((!volumes.is_empty()).then(|| {
+            format!(
+                "backup: volumes are not backed up; see `{}`",
+                command!("sampan backup setup")
+            )
+        }));
         return lines;
     };
     if let Err(lost) = policy.clone().known() {
@@ -278,13 +282,13 @@ pub(crate) fn status_lines(
         if status.last_success.is_none() {
             return format!(
                 "volume {}: {}",
-                volume.claim_name(),
+                Title::of_key(&volume.claim_name()),
                 state(volume, *frequency)
             );
         }
         format!(
             "volume {}: size {}, last snapshot {}, {}",
-            volume.claim_name(),
+            Title::of_key(&volume.claim_name()),
             size_of(&status),
             last_success(&status),
             state(volume, *frequency)

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use sampan_message::command;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::app_move::{self, AppMove, MoveFacts, Refusal};
 use sampan_volumes_backup_core::plan::relocate::MovePlan;
@@ -126,8 +127,9 @@ impl Operator {
             && let Some(changes) = self.unrecorded_changes(journey).await?
         {
             anyhow::bail!(
-                "backups lack this: {changes}. Either run `sampan compose up` in the project's directory on node {}, \
+                "backups lack this: {changes}. Either run `{}` in the project's directory on node {}, \
                  or put each such file in place on node {} yourself and name it with --leave-behind. If the app writes that file, stop it first",
+                command!("sampan compose up"),
                 journey.home.as_deref().unwrap_or_default(),
                 journey.to
             );

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::batch::v1::Job;
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, Patch, Waiter, optional};
+use sampan_message::command;
 use sampan_types::app::workload_of;
 use sampan_types::keys;
 use sampan_volumes_backup_core::update::workload::{self, has_ended, is_top};
@@ -186,8 +187,9 @@ impl Operator {
                 || began.elapsed() > START_TIMEOUT
                 || replacements > MAX_REPLACEMENTS * journey.plan.workloads.len()
             {
-                let app = journey.app.app.arguments();
-                self.console.note(&format!("warning: the data is on node {}, but the app is not ready there yet; see `sampan why {app}`", journey.to));
+                let app = &journey.app.app;
+                let why = command!("sampan why").about(&app.namespace, &app.name);
+                self.console.note(&format!("warning: the data is on node {}, but the app is not ready there yet; see `{why}`", journey.to));
                 return Ok(());
             }
 

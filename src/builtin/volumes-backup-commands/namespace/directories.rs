@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use sampan_api::json::Json as _;
 use sampan_client::nodes::is_ready;
 use sampan_client::{ObjectKey, Resource as _, Waiter};
+use sampan_message::command;
 use sampan_types::backup::{RECOVER_IN_USE, RECOVER_LATEST, Status};
 use sampan_types::keys;
 use sampan_volumes_backup_core::plan::namespace::SavedObject;
@@ -78,7 +79,9 @@ pub(super) async fn await_recovery(
                 (None, _) => report(operator, &volume, &status),
                 (Some(RECOVER_IN_USE), error) => operator.note(&format!(
                     "warning: {path} has files, and is kept. Its backups are paused: {}",
-                    error.as_deref().unwrap_or("see `sampan volume list`")
+                    error
+                        .clone()
+                        .unwrap_or_else(|| format!("see `{}`", command!("sampan volume list")))
                 )),
                 (Some(_), Some(error)) => {
                     errors.push(format!("{path} is NOT back yet, so its Pods wait: {error}"))

@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use sampan_client::ObjectKey;
+use sampan_message::{Title, command};
 use sampan_types::replicated::{MAX_BYTES, ReplicatedVolume};
 use sampan_volumes::local_storage::{self, directory};
 use sampan_volumes_backup_core::Volume;
@@ -50,7 +51,7 @@ impl Operator {
                     hold,
                     &format!(
                         "claim {} is replicated already; its size is set to {size}",
-                        claim.name
+                        Title::of(&claim.namespace, &claim.name)
                     ),
                 )
                 .await;
@@ -68,8 +69,9 @@ impl Operator {
         let copied = async {
             anyhow::ensure!(
                 new.primary() == Some(&volume.node),
-                "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; use `sampan volume move` first",
-                volume.node
+                "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; use `{}` first",
+                volume.node,
+                command!("sampan volume move")
             );
             let options = options_for(&new);
             let copied = self
@@ -98,7 +100,10 @@ impl Operator {
             .and_then(|outcome| outcome.replaced)
             .unwrap_or_else(|| volume.path.clone());
         self.start_pods(hold).await?;
-        self.console.note("run `sampan backup` now, because earlier backups of the cluster refer to the former directory");
+        self.console.note(&format!(
+            "run `{}` now, because earlier backups of the cluster refer to the former directory",
+            command!("sampan backup")
+        ));
         let replaced = Some(format!("{}:{}", volume.node, kept.display()));
         Ok(vec![RestoredVolume {
             replaced,
@@ -124,8 +129,9 @@ impl Operator {
         let copied = async {
             anyhow::ensure!(
                 foreign.nodes.contains(&source.node),
-                "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; convert to local-path, and use `sampan volume move` first",
-                foreign.nodes[0]
+                "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; convert to local-path, and use `{}` first",
+                foreign.nodes[0],
+                command!("sampan volume move")
             );
             let command = command_line(&source, &options_for(new));
             let copied = self.stop_and_import(&mut hold, &source, new.name(), &command);
@@ -170,7 +176,10 @@ impl Operator {
             return self
                 .finish_unchanged(
                     hold,
-                    &format!("claim {} has a local-path volume already", claim.name),
+                    &format!(
+                        "claim {} has a local-path volume already",
+                        Title::of(&claim.namespace, &claim.name)
+                    ),
                 )
                 .await;
         };
@@ -213,7 +222,7 @@ impl Operator {
         self.check_can_hold(std::slice::from_ref(volume)).await?;
         self.confirm(format!(
             "This stops the Pods of claim {} while it copies the data into {target}. Continue?",
-            volume.claim_name()
+            Title::of_key(&volume.claim_name())
         ))
         .await
     }

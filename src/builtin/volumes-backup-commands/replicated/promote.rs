@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sampan_client::{ObjectKey, Patch};
+use sampan_message::{Title, command};
 use sampan_replication::protocol::{Mode, State};
 use sampan_types::keys;
 use sampan_types::replicated::{Health, ReplicatedVolume};
@@ -31,14 +32,18 @@ impl Operator {
         node: &str,
     ) -> anyhow::Result<Vec<RestoredVolume>> {
         let bound = self.volume_of(claim).await?;
-        let name = bound
-            .replicated()
-            .with_context(|| format!("claim {} is not replicated", claim_name(claim)))?;
+        let name = bound.replicated().with_context(|| {
+            format!(
+                "claim {} is not replicated",
+                Title::of_key(&claim_name(claim))
+            )
+        })?;
         self.ready_node(node).await?;
         let seen: ReplicatedVolume = self.client.get(None, name).await?;
         anyhow::ensure!(
             seen.status.health != Health::Healthy,
-            "the volume is healthy; `sampan volume move` changes its node without loss"
+            "the volume is healthy; `{}` changes its node without loss",
+            command!("sampan volume move")
         );
         let is_serving = seen.status.health == Health::Degraded
             && seen.primary() == Some(node)
@@ -55,7 +60,8 @@ impl Operator {
         let seen = self.search(seen, node).await?;
         let no_copy = || {
             format!(
-                "node {node} has no whole copy of the volume; `sampan volume restore` uses the last snapshot instead"
+                "node {node} has no whole copy of the volume; `{}` uses the last snapshot instead",
+                command!("sampan volume restore")
             )
         };
         seen.state()

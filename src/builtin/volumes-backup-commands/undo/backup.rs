@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::Waiter;
+use sampan_message::command;
 use sampan_types::backup::{ClusterJob, NAME};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_repository::NAMESPACE;
@@ -27,7 +28,10 @@ impl Operator {
     /// Backs up the cluster with its earlier images, and then the restored volumes. A failure is a warning.
     pub async fn back_up_undone(&self, restored: &[RestoredVolume]) {
         if let Err(error) = self.back_up_cluster().await {
-            self.console.note(&format!("warning: the cluster's last backup still has the undone images, so run `sampan backup`: {error}"));
+            self.console.note(&format!(
+                "warning: the cluster's last backup still has the undone images, so run `{}`: {error}",
+                command!("sampan backup")
+            ));
         }
         if let Err(error) = self.back_up_exchanged(restored, false).await {
             self.console.note(&format!(
@@ -52,7 +56,10 @@ impl Operator {
     /// After an update, because a restore of the cluster would otherwise bring back the old images. A failure is a warning.
     pub async fn request_cluster_backup(&self) {
         if let Err(error) = Config::request_backup(&self.client).await {
-            self.console.note(&format!("warning: the cluster's last backup has the old images, so run `sampan backup`: {error}"));
+            self.console.note(&format!(
+                "warning: the cluster's last backup has the old images, so run `{}`: {error}",
+                command!("sampan backup")
+            ));
         }
     }
 

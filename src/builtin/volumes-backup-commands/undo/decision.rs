@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use sampan_api::json::Json as _;
+use sampan_message::{Title, command};
 use sampan_types::app::{App, workload_of};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::apps::AppContents;
@@ -104,7 +105,7 @@ pub(super) fn claims_of_subject(
         }
         UndoSubject::Claim(name) => {
             keep(&|claim| claim == name);
-            Some(missing(format!("claim {name}")))
+            Some(missing(format!("claim {name}", name = Title::own(name))))
         }
         UndoSubject::Workload(name) => {
             let object = tops
@@ -117,7 +118,7 @@ pub(super) fn claims_of_subject(
             Some(UndoError::WorkloadWithoutClaim {
                 workload: name.clone(),
                 rollback: workload::rollback_advice(&[object]),
-                app: App::of(object).arguments(),
+                undo: super::undo_command(&App::of(object)),
             })
         }
     };
@@ -168,8 +169,8 @@ pub(super) fn decide(request: &UndoRequest, facts: &UndoFacts) -> Result<Decisio
 
 fn undone_already(request: &UndoRequest, facts: &UndoFacts) -> Result<Decision, UndoError> {
     let mut notes = vec![format!(
-        "the last update is undone already; `{} --redo` returns to it",
-        request.command
+        "the last update is undone already; `{}` returns to it",
+        request.command.clone().with("--redo")
     )];
     notes.extend(question::choices(&facts.records, &request.subject, None));
     let mut unsaved = Vec::new();
@@ -188,7 +189,10 @@ fn undone_already(request: &UndoRequest, facts: &UndoFacts) -> Result<Decision, 
                 return Err(UndoError::LeftOutBefore(claim.clone()));
             }
             None if matches!(request.subject, UndoSubject::App(..)) => {
-                notes.push(format!("warning: that undo left claim {claim} as it was; --before takes the whole app back"));
+                notes.push(format!(
+                    "warning: that undo left claim {claim} as it was; --before takes the whole app back",
+                    claim = Title::own(claim)
+                ));
             }
             None => {}
         }
@@ -246,7 +250,7 @@ fn check_reported_images(
             return Err(UndoError::ForeignImage {
                 key: key.clone(),
                 image: revert.reference(),
-                command: format!("{} --before {:.8}", request.command, plan.id()),
+                command: command!(request.command.clone(); "--before {}", format!("{:.8}", plan.id())),
             });
         }
     }

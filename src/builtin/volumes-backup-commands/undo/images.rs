@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::client::target_of;
 use sampan_client::{ListParams, ObjectKey};
 use sampan_kubelet::images::inspect::{PULL_PATH, PullPolicy, PullRequest, PullResponse};
+use sampan_message::command;
 use sampan_util::text::is_unprintable;
 use sampan_volumes_backup_core::random_id;
 use sampan_volumes_backup_core::update::undo::{UndoPlan, UpdateChoice};
@@ -49,8 +50,8 @@ impl Operator {
             let problem = format!("cannot get the earlier image {image}: {error:#}");
             anyhow::ensure!(
                 matches!(request.choice, UpdateChoice::Named(_)),
-                "nothing was changed: {problem}; try again, or go on without it by `{} --before {id:.8}`",
-                request.command
+                "nothing was changed: {problem}; try again, or go on without it by `{}`",
+                command!(request.command.clone(); "--before {}", format!("{id:.8}"))
             );
             self.console.note(&format!("warning: {problem}"));
         }

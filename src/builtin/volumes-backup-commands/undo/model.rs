@@ -199,7 +199,7 @@ impl Project {
             included: Vec::new(),
             excluded: Vec::new(),
             is_strict: true,
-            command: String::new(),
+            command: "sampan undo".into(),
         };
         let sharing = Sharing::new(&request, &[], self.volumes.clone()).unwrap();
         let claims = ["data", "media"].map(|claim| ClaimRecord {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_message::{Title, command};
 use sampan_types::app::workload_of;
 use sampan_util::text::is_unprintable;
 use sampan_volumes_backup_core::update::ContainerImage;
@@ -176,11 +177,10 @@ fn limits(request: &UndoRequest, plan: &UndoPlan, app: Option<&AppContents>) -> 
         (UndoSubject::Workload(_) | UndoSubject::Claim(_), Some(AppContents { app, .. }))
             if !plan.left_out.is_empty() =>
         {
-            lines.push(format!("These claims of the app stay as the update left them: {}. To take them back too, run this instead:", Vec::from_iter(plan.left_out.iter().cloned()).join(", ")));
+            lines.push(format!("These claims of the app stay as the update left them: {}. To take them back too, run this instead:", Vec::from_iter(plan.left_out.iter().map(|claim| Title::own(claim).to_string())).join(", ")));
             lines.push(format!(
-                "  sampan app undo {} -n {}",
-                app.title(),
-                app.namespace
+                "  {}",
+                command!("sampan app undo").about(&app.namespace, app.title())
             ));
         }
         _ => {}

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use sampan_client::ObjectKey;
+use sampan_message::{Command, command};
 use sampan_types::app::{App, workload_of};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::update::undo::{UndoError, UndoPlan, UndoSubject, UpdateChoice};
@@ -24,7 +25,7 @@ pub struct UndoRequest {
     /// The owner has to decide on each volume whose snapshot is missing or live.
     pub is_strict: bool,
     /// The command line without the choice.
-    pub command: String,
+    pub command: Command,
 }
 
 impl UndoRequest {
@@ -75,17 +76,20 @@ impl UndoRequest {
     }
 
     /// The command that continues this one after an interruption.
-    pub(super) fn command_to_continue(&self, plan: &UndoPlan) -> String {
+    pub(super) fn command_to_continue(&self, plan: &UndoPlan) -> Command {
         let included = plan.updates.keys().filter(|_| !self.included.is_empty());
-        self.command_with_choice()
-            + &String::from_iter(included.map(|claim| format!(" --include {claim}")))
+        included.fold(
+            self.command_with_choice(),
+            |start, claim| command!(start; "--include {}", claim),
+        )
     }
 
-    pub(super) fn command_with_choice(&self) -> String {
+    pub(super) fn command_with_choice(&self) -> Command {
+        let start = self.command.clone();
         match &self.choice {
-            UpdateChoice::Last => self.command.clone(),
-            UpdateChoice::Redo => format!("{} --redo", self.command),
-            UpdateChoice::Named(id) => format!("{} --before {id}", self.command),
+            UpdateChoice::Last => start,
+            UpdateChoice::Redo => start.with("--redo"),
+            UpdateChoice::Named(id) => command!(start; "--before {}", id),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use sampan_message::{Title, command};
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::users::VolumeUser;
@@ -87,7 +88,7 @@ impl Sharing {
             .iter()
             .filter(|(_, others)| others.is_included && !request.included.is_empty());
         named
-            .map(|(claim, _)| format!(" --include {claim}"))
+            .map(|(claim, _)| format!(" {}", command!("--include {}", Title::own(claim))))
             .collect()
     }
 
@@ -114,9 +115,12 @@ impl Sharing {
                 .0
                 .iter()
                 .filter(|(claim, others)| others.is_included || plan.shared.contains(*claim));
-            let options = String::from_iter(named.map(|(claim, _)| format!(" --include {claim}")));
+            let command = named.fold(
+                request.command_with_choice(),
+                |start, (claim, _)| command!(start; "--include {}", Title::own(claim)),
+            );
             lines.push("To take that back as well, with what the other apps have written, run this instead:".to_owned());
-            lines.push(format!("  {}{options}", request.command_with_choice()));
+            lines.push(format!("  {command}"));
         }
         lines
     }

@@ -52,7 +52,7 @@ pub(super) fn prepare(
             {
                 return Err(UndoError::OfOtherWorkload {
                     workload: workload_of(object),
-                    app: app.arguments(),
+                    undo: super::undo_command(&app),
                 });
             }
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
+use sampan_message::command;
 use sampan_types::app::{AppKind, workload_of};
 use sampan_types::keys;
 use sampan_util::text::shell_word;
@@ -80,13 +81,16 @@ pub enum Refusal {
     },
     #[error("backups leave out {0}. If the app can do with what the destination has there, add `--leave-behind {word}`", word = shell_word(&.0.to_string_lossy()))]
     LeftOut(PathBuf),
-    #[error("backups lack {0}. `sampan compose up` on the project's node adds it, or says why it cannot; `--leave-behind {word}` uses the destination's own", word = shell_word(&.0.to_string_lossy()))]
+    #[error("backups lack {0}. `{up}` on the project's node adds it, or says why it cannot; `--leave-behind {word}` uses the destination's own", up = command!("sampan compose up"), word = shell_word(&.0.to_string_lossy()))]
     UnsavedFile(PathBuf),
     #[error("backups leave out a part of {0}. To move it without that part, add `--leave-behind {word}`", word = shell_word(&.0.to_string_lossy()))]
     PartlyLeftOut(PathBuf),
     #[error("backups leave out {0}, because it has opted out; remove its claim's annotation {key} first", key = keys::BACKUP)]
     OptedOut(String),
-    #[error("backups do not cover {0}, which is tied to a node; see `sampan volume list`")]
+    #[error(
+        "backups do not cover {0}, which is tied to a node; see `{list}`",
+        list = command!("sampan volume list")
+    )]
     NotCovered(String),
     #[error("--leave-behind {0} names nothing that the move would leave behind")]
     NothingLeftBehind(PathBuf),

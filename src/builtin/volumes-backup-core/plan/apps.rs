@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
-use sampan_message::Untrusted;
+use sampan_message::{Untrusted, command};
 use sampan_types::app::{App, AppKind, volume_title, workload_of};
 use sampan_types::keys;
 use serde_json::Value;
@@ -31,7 +31,9 @@ pub struct AppContents {
 #[derive(Debug, thiserror::Error)]
 pub enum LookupError {
     #[error(
-        "there is no app {0:?}; see `sampan app list`. `sampan restore --namespace NAMESPACE` brings back one that was deleted"
+        "there is no app {0:?}; see `{list}`. `{restore}` brings back one that was deleted",
+        list = command!("sampan app list"),
+        restore = command!("sampan restore --namespace NAMESPACE")
     )]
     Unknown(String),
     #[error("several apps have that name; use one of these: {0}")]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
+use sampan_message::command;
 use sampan_types::backup::Policy;
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +78,11 @@ impl DeletedVolumes {
     pub fn warnings(&self, policy: &Policy) -> Vec<String> {
         let warn = |(volume, one): (&String, &DeletedVolume)| {
             let left = policy.keep_deleted_days.saturating_sub(one.days);
-            (1..=WARNING_DAYS).contains(&left).then(|| format!("the snapshots of the deleted volume {volume} of claim {} expire in {left} days; restore it, or raise `sampan backup setup --keep-deleted`", one.claim))
+            (1..=WARNING_DAYS).contains(&left).then(|| format!(
+                "the snapshots of the deleted volume {volume} of claim {} expire in {left} days; restore it, or raise `{}`",
+                one.claim,
+                command!("sampan backup setup --keep-deleted")
+            ))
         };
         self.0.iter().filter_map(warn).collect()
     }

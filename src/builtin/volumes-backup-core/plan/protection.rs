@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use sampan_client::ObjectKey;
+use sampan_message::{Title, command};
 use sampan_volumes::claim_name;
 
 use crate::schedule::is_ephemeral;
@@ -12,7 +13,10 @@ pub enum ClaimAtRisk {
     #[error("claim {0} is ephemeral: stopping its Pod would delete it")]
     Ephemeral(String),
     #[error(
-        "nothing was changed: claim {name} is being deleted (Terminating), and only its Pods still protect its data. To rescue it, run `sampan volume backup {name} -n {namespace}`, delete the Pods, and run `sampan volume restore {name} -n {namespace}`"
+        "nothing was changed: claim {name} is being deleted (Terminating), and only its Pods still protect its data. To rescue it, run `{}`, delete the Pods, and run `{}`",
+        command!("sampan volume backup {} -n {}", Title::of(namespace, name), namespace),
+        command!("sampan volume restore {} -n {}", Title::of(namespace, name), namespace),
+        name = Title::of(namespace, name)
     )]
     Terminating { namespace: String, name: String },
 }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::json::{Json as _, has_labels};
 use sampan_api::meta::text;
+use sampan_message::command;
 use sampan_types::app::{App, AppKind};
 use sampan_types::keys;
 use serde_json::Value;
@@ -39,7 +40,8 @@ pub enum RemovalError {
     )]
     GoesWithOwner { object: String, reason: String },
     #[error(
-        "nothing was changed: claim {0} is being restored or moved; finish that first, as `sampan volume list` says"
+        "nothing was changed: claim {0} is being restored or moved; finish that first, as `{list}` says",
+        list = command!("sampan volume list")
     )]
     Held(String),
 }

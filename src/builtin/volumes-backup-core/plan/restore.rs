@@ -4,9 +4,9 @@ use std::cmp::Ordering;
 
 use jiff::Timestamp;
 use sampan_client::ObjectKey;
+use sampan_message::{Title, command};
 use sampan_types::backup::Status;
 use sampan_types::inventory::{DirectoryPosition, UnusedVolume};
-use sampan_util::text::shell_word;
 
 use super::PlanError;
 use super::order::DataCopy;
@@ -131,13 +131,13 @@ pub fn recovery<'a>(
     };
     match copies.snapshots.iter().rfind(is_related) {
         Some(other) => Presence::Unknown(PlanError::NeedsChoice {
-            arguments: format!(
-                "{} -n {} --snapshot {}",
-                volume.claim.name,
+            restore: command!(
+                "sampan volume restore {} -n {} --snapshot {}",
+                Title::of(&volume.claim.namespace, &volume.claim.name),
                 volume.claim.namespace,
                 other.short_id()
             ),
-            directory: shell_word(&volume.path.to_string_lossy()),
+            create: command!("mkdir -p -m 777 {}", volume.path.display()),
         }),
         None => Presence::absent_if(
             copies

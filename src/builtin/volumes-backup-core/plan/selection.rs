@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use sampan_client::ObjectKey;
+use sampan_message::Title;
 use sampan_util::text::shell_word;
 use sampan_volumes::claim_name;
 
@@ -75,7 +76,8 @@ impl Selection {
                 one.host != host && one.host.split('/').nth(1) == Some(claim.name.as_str())
             };
             let namesake = all.iter().find(is_namesake);
-            let hint = namesake.map(|one| format!(" (but has some of {}: check -n)", one.host));
+            let hint = namesake
+                .map(|one| format!(" (but has some of {}: check -n)", Title::of_key(&one.host)));
             let hint = hint.unwrap_or_default();
             PlanError::NoSnapshot {
                 wanted,

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use sampan_client::ObjectKey;
+use sampan_message::Title;
 use sampan_types::inventory::{Reason, UnusedVolume};
 use sampan_volumes::claim_name;
 use sampan_volumes::local_storage::inventory;
@@ -359,10 +360,19 @@ impl Copies {
         let failed = snapshots
             .next_back()
             .filter(|last| !last.is_complete() && chosen_snapshot != Some(*last));
-        let failed = failed.map(|last| format!("the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {} --partial", last.short_id()));
+        let failed = failed.map(|last| format!(
+            "the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {} --partial",
+            last.short_id(),
+            host = Title::of_key(&host)
+        ));
         by_volume
             .values()
-            .map(|copy| format!("claim {host} has another copy {copy}"))
+            .map(|copy| {
+                format!(
+                    "claim {host} has another copy {copy}",
+                    host = Title::of_key(&host)
+                )
+            })
             .chain(failed)
             .collect()
     }

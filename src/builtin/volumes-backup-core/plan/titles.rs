@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_message::Title;
 use sampan_types::app::volume_title;
 use sampan_types::keys;
 use sampan_util::text::shell_word;
@@ -83,16 +84,6 @@ impl VolumeTitles {
             entries,
             projects: projects.collect(),
         }
-    }
-
-    /// Adds the claims of `other` that this lacks.
-    pub fn extend(&mut self, other: Self) {
-        for entry in other.entries {
-            if self.entries.iter().all(|own| own.claim != entry.claim) {
-                self.entries.push(entry);
-            }
-        }
-        self.projects.extend(other.projects);
     }
 
     /// Records what the owner has called a claim that no longer exists.
@@ -226,46 +217,10 @@ impl VolumeTitles {
         }
     }
 
-    /// Puts the titles in place of the claims' names in a message. Paths and kubectl's commands keep the names.
-    pub fn apply(&self, text: &str) -> String {
-        let is_name = |letter: char| letter.is_alphanumeric() || "-_/".contains(letter);
-        let in_part = |part: &str| {
-            if part.contains("kubectl ") {
-                return part.to_owned();
-            }
-            let pieces = part.split_inclusive(|letter| !is_name(letter));
-            String::from_iter(pieces.map(|piece| {
-                let word = piece.trim_end_matches(|letter| !is_name(letter));
-                match self.replacement(word) {
-                    Some(title) => title + &piece[word.len()..],
-                    None => piece.to_owned(),
-                }
-            }))
-        };
-        Vec::from_iter(text.split('`').map(in_part)).join("`")
-    }
-
-    /// `word` is `NAME` or `NAMESPACE/NAME`.
-    fn replacement(&self, word: &str) -> Option<String> {
-        let (namespace, name) = word.split_once('/').unzip();
-        // Any other name could be an ordinary word, or that of another namespace's object.
-        let has_hash = word
-            .rsplit_once('-')
-            .is_some_and(|(_, hash)| u64::from_str_radix(hash, 16).is_ok());
-        let mut titles = self.entries.iter().filter_map(|entry| {
-            let is_named = entry.claim.name == name.unwrap_or(word)
-                && namespace.is_none_or(|namespace| namespace == entry.claim.namespace);
-            let is_of_project = self.projects.contains_key(&entry.claim.namespace);
-            (is_named && has_hash && is_of_project).then_some(&entry.title)
-        });
-        let title = titles
-            .next()
-            .filter(|title| *title != name.unwrap_or(word))?;
-        match namespace {
-            Some(namespace) => Some(format!("{title} ({namespace})")),
-            None => titles
-                .all(|other| other == title)
-                .then(|| shell_word(title)),
+    /// Gives each claim its title in all later messages of this process.
+    pub fn register(&self) {
+        for Entry { claim, title, .. } in &self.entries {
+            Title::of(&claim.namespace, &claim.name).register(title);
         }
     }
 }
@@ -376,13 +331,23 @@ mod tests {
     }
 
     #[test]
-    fn messages_get_titles_but_paths_and_kubectl_keep_the_names() {
+    fn messages_get_the_titles_that_name_one_claim() {
+        titles().register();
+        let shown = [
+            "notes/data-1a",
+            "notes/pg-data-3c",
+            "notes/a-4d",
+            "wiki/data-1a",
+        ]
+        .map(Title::of_key);
         assert_eq!(
-            titles().apply("notes/data-1a: `sampan volume restore my-files-2b pg-data-3c a-4d`"),
-            "./data (notes): `sampan volume restore './my files' pg_data a-4d`"
+            shown.map(|title| title.to_string()),
+            [
+                "./data (notes)",
+                "pg_data (notes)",
+                "notes/a-4d",
+                "wiki/data-1a"
+            ]
         );
-        let unchanged =
-            "/x/pvc-1_notes_data-1a, notes--data-1a, pvc/data-1a, `kubectl delete pvc data-1a`";
-        assert_eq!(titles().apply(unchanged), unchanged);
     }
 }

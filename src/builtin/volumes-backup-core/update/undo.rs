@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use sampan_message::{Command, Title, command};
 use sampan_types::app::App;
 use sampan_types::keys::BACKUP_BEFORE_UPDATES;
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,9 @@ pub enum UpdateChoice {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UndoError {
     #[error(
-        "there is no update to undo: this data records no snapshot from before one. `sampan app snapshots` lists all, and `sampan app restore` returns to a backup"
+        "there is no update to undo: this data records no snapshot from before one. `{}` lists all, and `{}` returns to a backup",
+        command!("sampan app snapshots"),
+        command!("sampan app restore")
     )]
     NoUpdate,
     #[error("no update with a snapshot has the ID {0:?}; without --before, the command lists them")]
@@ -57,19 +60,28 @@ pub enum UndoError {
         versions: String,
     },
     #[error(
-        "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, add `--exclude {claim}`, or annotate it with {BACKUP_BEFORE_UPDATES}=false"
+        "claim {claim} has no snapshot from before the update: {reason}. To undo the update for the other claims, add `{}`, or annotate it with {BACKUP_BEFORE_UPDATES}=false",
+        command!("--exclude {}", Title::own(claim)),
+        claim = Title::own(claim)
     )]
     NoSnapshot { claim: String, reason: String },
     #[error(
-        "{workload} got the same update, and claim {claim} is shared between apps; add `--include {claim}` to take all of them back"
+        "{workload} got the same update, and claim {claim} is shared between apps; add `{}` to take all of them back",
+        command!("--include {}", Title::own(claim)),
+        claim = Title::own(claim)
     )]
     UpdatedTogether { claim: String, workload: String },
     #[error(
-        "claim {claim} has no snapshot from before the update: {reason}. To go on and leave its data as it is now, add `--exclude {claim}`"
+        "claim {claim} has no snapshot from before the update: {reason}. To go on and leave its data as it is now, add `{}`",
+        command!("--exclude {}", Title::own(claim)),
+        claim = Title::own(claim)
     )]
     MissingCopy { claim: String, reason: String },
     #[error(
-        "the snapshot of claim {0} is live, so its files may not fit together. Add `--include {0}` to use it, or `--exclude {0}` to leave its data as it is now"
+        "the snapshot of claim {claim} is live, so its files may not fit together. Add `{include}` to use it, or `{exclude}` to leave its data as it is now",
+        claim = Title::own(_0),
+        include = command!("--include {}", Title::own(_0)),
+        exclude = command!("--exclude {}", Title::own(_0))
     )]
     LiveCopy(String),
     #[error(
@@ -81,7 +93,9 @@ pub enum UndoError {
         last: String,
     },
     #[error(
-        "claim {claim} got this update over a day apart from the others; --before {id:.8} takes it back all the same, and `--exclude {claim}` leaves it"
+        "claim {claim} got this update over a day apart from the others; --before {id:.8} takes it back all the same, and `{}` leaves it",
+        command!("--exclude {}", Title::own(claim)),
+        claim = Title::own(claim)
     )]
     FarApart { claim: String, id: String },
     #[error(
@@ -100,10 +114,14 @@ pub enum UndoError {
         id: String,
         time: Timestamp,
     },
-    #[error("that undo left claim {0} out; to take it back now, add --before")]
+    #[error(
+        "that undo left claim {claim} out; to take it back now, add --before",
+        claim = Title::own(_0)
+    )]
     LeftOutBefore(String),
     #[error(
-        "node {node} is not ready, and its Pod {pod} may still write. Start the node, or once it is off for certain, run `sampan kubectl delete pod {pod} -n {namespace} --force`"
+        "node {node} is not ready, and its Pod {pod} may still write. Start the node, or once it is off for certain, run `{}`",
+        command!("sampan kubectl delete pod {} -n {} --force", pod, namespace)
     )]
     DeadNode {
         node: String,
@@ -118,18 +136,19 @@ pub enum UndoError {
     ForeignImage {
         key: String,
         image: String,
-        command: String,
+        command: Command,
     },
     #[error(
-        "that snapshot is from before an update of {workload}, which would keep its new image; use `sampan app undo {app}`"
+        "that snapshot is from before an update of {workload}, which would keep its new image; use `{undo}`"
     )]
-    OfOtherWorkload { workload: String, app: String },
+    OfOtherWorkload { workload: String, undo: Command },
     #[error("{0} would repeat the update; first revert the image there")]
     ForeignOwner(String),
     #[error("{workload} is paused; first run `{command}`")]
-    Paused { workload: String, command: String },
+    Paused { workload: String, command: Command },
     #[error(
-        "nothing was changed: --exclude {0:?} names no workload or volume of this undo; see `sampan app list`"
+        "nothing was changed: --exclude {0:?} names no workload or volume of this undo; see `{list}`",
+        list = command!("sampan app list")
     )]
     UnknownExclusion(String),
     #[error("there is no {name} in namespace {namespace}")]
@@ -137,14 +156,17 @@ pub enum UndoError {
     #[error("{app} writes to no volume, and so has no snapshot; {rollback}")]
     AppWithoutVolume { app: String, rollback: String },
     #[error(
-        "{workload} has no claim, and so no snapshot; {rollback}, or run `sampan app undo {app}` for its whole app with the data"
+        "{workload} has no claim, and so no snapshot; {rollback}, or run `{undo}` for its whole app with the data"
     )]
     WorkloadWithoutClaim {
         workload: String,
         rollback: String,
-        app: String,
+        undo: Command,
     },
-    #[error("{0} is a Compose service; run `sampan compose undo` in its project's directory")]
+    #[error(
+        "{0} is a Compose service; run `{undo}` in its project's directory",
+        undo = command!("sampan compose undo")
+    )]
     ComposeService(String),
 }
 
@@ -273,10 +295,16 @@ impl UndoPlan {
             format!("The earlier {what} are back.")
         };
         for claim in &self.shared {
-            summary += &format!(" The shared claim {claim} was left as it is.");
+            summary += &format!(
+                " The shared claim {claim} was left as it is.",
+                claim = Title::own(claim)
+            );
         }
         for claim in &self.left_out {
-            summary += &format!(" Claim {claim} stays as the update left it.");
+            summary += &format!(
+                " Claim {claim} stays as the update left it.",
+                claim = Title::own(claim)
+            );
         }
         summary
     }

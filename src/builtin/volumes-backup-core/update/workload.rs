@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::json::Json as _;
+use sampan_message::{Command, command};
 use sampan_types::app::workload_of;
 use sampan_types::keys;
 use sampan_util::text::{bounded, shell_word};
@@ -91,21 +92,17 @@ pub fn set_images(object: &mut Value, choose: impl Fn(&str, &str) -> Option<Stri
 }
 
 /// `kubectl rollout VERB` for this workload, for the owner to paste.
-pub fn rollout_command(verb: &str, object: &Value) -> String {
-    format!(
-        "kubectl rollout {verb} {} -n {}",
-        shell_word(&workload_of(object).to_lowercase()),
-        shell_word(object.namespace())
-    )
+pub fn rollout_command(verb: &'static str, object: &Value) -> Command {
+    let start = command!("kubectl rollout").with(verb);
+    command!(start; "{} -n {}", workload_of(object).to_lowercase(), object.namespace())
 }
 
 /// Tells the owner how these workloads get their earlier images without an undo.
 pub fn rollback_advice(objects: &[&Value]) -> String {
     let command = |object: &&Value| match object.annotation("meta.helm.sh/release-name") {
         Some(release) => Some(format!(
-            "`helm rollback {} -n {}`",
-            shell_word(release),
-            shell_word(object.namespace())
+            "`{}`",
+            command!("helm rollback {} -n {}", release, object.namespace())
         )),
         None => ["Deployment", "StatefulSet", "DaemonSet"]
             .contains(&object.text("kind"))

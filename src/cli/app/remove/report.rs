@@ -6,7 +6,8 @@ use std::path::Path;
 use jiff::{SignedDuration, Timestamp};
 use sampan_api::json::Json as _;
 use sampan_config::VOLUME_WORK_DIRECTORY;
-use sampan_util::text::{one_line, shell_word};
+use sampan_message::{Command, Title, command};
+use sampan_util::text::one_line;
 use sampan_volumes::local_storage::trash;
 use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan, Stage};
 
@@ -87,11 +88,20 @@ pub(super) fn question(
     );
     lines.extend(plan.claims.iter().map(|(claim, disposal)| match disposal {
         Disposal::Trash if evicted.contains(claim) => {
-            format!("  volume {claim}, which is DELETED at once, because its disk is too full for the trash")
+            format!(
+                "  volume {claim}, which is DELETED at once, because its disk is too full for the trash",
+                claim = Title::own(claim)
+            )
         }
-        Disposal::Trash => format!("  volume {claim}, which goes to the trash"),
-        Disposal::Directory(_) => format!("  the backup schedule of {claim}"),
-        Disposal::Unbound | Disposal::Kept(_) => format!("  claim {claim}, which has no data"),
+        Disposal::Trash => format!(
+            "  volume {claim}, which goes to the trash",
+            claim = Title::own(claim)
+        ),
+        Disposal::Directory(_) => format!("  the backup schedule of {claim}", claim = Title::own(claim)),
+        Disposal::Unbound | Disposal::Kept(_) => format!(
+            "  claim {claim}, which has no data",
+            claim = Title::own(claim)
+        ),
     }));
 
     lines.push("These stay:".to_owned());
@@ -134,10 +144,10 @@ pub(super) fn nothing_left(plan: &RemovalPlan, file: Option<&Path>) -> String {
     joined(&lines)
 }
 
-pub(super) fn restore_command(plan: &RemovalPlan, file: &Path) -> String {
-    let file = shell_word(&file.to_string_lossy());
-    format!(
-        "sampan restore {file} --namespace {}",
+pub(super) fn restore_command(plan: &RemovalPlan, file: &Path) -> Command {
+    command!(
+        "sampan restore {} --namespace {}",
+        file.display(),
         plan.app.app.namespace
     )
 }
@@ -168,12 +178,15 @@ impl WayBack<'_> {
         if !trashed.is_empty() {
             lines.push(format!(
                 "The trash keeps {} until {}, unless the disk fills.",
-                trashed.join(", "),
+                Title::list(&trashed),
                 after(trash::TTL)
             ));
         }
         lines.extend(self.evicted.iter().map(|claim| {
-            format!("The trash had no space for {claim}, so its data can come back only from a snapshot.")
+            format!(
+                "The trash had no space for {claim}, so its data can come back only from a snapshot.",
+                claim = Title::own(claim)
+            )
         }));
         if let Some(days) = self.snapshot_days.filter(|_| !plan.claims.is_empty()) {
             lines.push(format!(

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sampan_api::Reason;
 use sampan_api::json::Json as _;
 use sampan_client::Error;
+use sampan_message::Title;
 use serde_json::Value;
 
 use super::api::{Write, counterpart, is_ours, is_workload, named_claims, title, workload_of};
@@ -242,7 +243,9 @@ pub(super) fn orphan_conflicts(orphans: &[&Value], plan: &Plan, live: &[Value]) 
             {
                 refusals.push(format!(
                     "service {} is no longer in the file, and still has the volume {claim} of {}; add --remove-orphans",
-                    orphan.name(), workload.name
+                    orphan.name(),
+                    workload.name,
+                    claim = Title::own(claim)
                 ));
             }
         }

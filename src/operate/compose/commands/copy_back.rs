@@ -1,6 +1,7 @@
 //! `down --copy-back`: the way back to Docker, and the only command that writes to its volumes.
 
 use sampan_api::json::Json as _;
+use sampan_message::{Title, command};
 use sampan_types::keys;
 use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
@@ -49,7 +50,10 @@ impl Session {
                 .await;
             let replaced =
                 copied.map_err(|error| CommandError::CopyBack(claim.clone(), error.into()))?;
-            self.note(&format!("volume {claim}: copied to Docker's {name}"));
+            self.note(&format!(
+                "volume {claim}: copied to Docker's {name}",
+                claim = Title::own(claim)
+            ));
             lines.extend(replaced.map(|path| {
                 format!(
                     "The earlier data of {name} is set aside in {}.",
@@ -72,7 +76,7 @@ impl Session {
         for claim in super::originals::unused_claims(&plan, &survey.claims) {
             self.warn(&format!(
                 "volume {} is not copied, since no active service mounts it",
-                claim.name()
+                Title::own(claim.name())
             ));
         }
         Ok(lines)
@@ -149,7 +153,11 @@ fn targets<'a>(
             .pop()
             .filter(|target| target.is_plain && found.is_empty());
         match (volume, target) {
-            (None, _) => refusals.push(format!("volume {name} is no plain directory on this machine; see `sampan volume convert` and `move`")),
+            (None, _) => refusals.push(format!(
+                "volume {name} is no plain directory on this machine; see `{}` and `move`",
+                command!("sampan volume convert"),
+                name = Title::own(name)
+            )),
             (_, None) => refusals.push(format!("Docker has no local volume for {name}, or several; run `docker compose up --no-start` first")),
             (Some(volume), Some(target)) => {
                 let user = survey.docker.user_of(&target.path);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use sampan_message::command;
 use sampan_volumes_backup_commands::file_title;
 
 use super::error::{CommandError, Result};
@@ -58,8 +59,9 @@ impl Session {
         };
         for path in own_files(project, facts).filter(|path| is_written(path)) {
             self.warn(&format!(
-                "backups lack what the app writes to {}; `sampan compose up --force-recreate` on the project's node changes that",
-                file_title(&project.directory, path)
+                "backups lack what the app writes to {}; `{}` on the project's node changes that",
+                file_title(&project.directory, path),
+                command!("sampan compose up --force-recreate")
             ));
         }
     }

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use ring::digest::{SHA256, digest};
 use sampan_api::json::Json as _;
+use sampan_message::{Title, command};
 use sampan_types::keys;
 use serde_json::Value;
 
@@ -270,8 +271,9 @@ async fn mixed_data(project: &str, plan: &Plan, survey: &Survey) -> Result<Optio
             let now = now.map_err(|error| CommandError::DockerVolume(name.clone(), error))?;
             if !now.is_known_to(live) {
                 return Ok(Some(format!(
-                    "a copy from Docker was interrupted, and Docker's volume {name} has changed since volume {} got its data, so going on would mix old and new data; `sampan compose up --copy-again` copies all volumes and sets ours aside, and --no-copy goes on without the rest",
-                    claim.name
+                    "a copy from Docker was interrupted, and Docker's volume {name} has changed since volume {} got its data, so going on would mix old and new data; `{}` copies all volumes and sets ours aside, and --no-copy goes on without the rest",
+                    Title::own(&claim.name),
+                    command!("sampan compose up --copy-again")
                 )));
             }
         }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, Propagation};
+use sampan_message::{Title, command};
 use sampan_types::keys;
 use serde_json::Value;
 
@@ -132,15 +133,19 @@ impl Session {
 
         let mut lines = Vec::new();
         if !trashed.is_empty() {
+            let titles = trashed.iter().map(|claim| Title::own(claim));
+            let restore = titles.fold(
+                command!("sampan volume restore"),
+                |start, title| command!(start; "{}", title),
+            );
             lines.push(format!(
-                "Volumes moved to the trash: {}. `sampan volume restore {} -n {}` brings them back.",
-                trashed.join(", "),
-                trashed.join(" "),
-                self.namespace
+                "Volumes moved to the trash: {}. `{}` brings them back.",
+                Title::list(&trashed),
+                command!(restore; "-n {}", self.namespace)
             ));
         }
         if !kept.is_empty() {
-            lines.push(format!("Volumes kept: {}.", kept.join(", ")));
+            lines.push(format!("Volumes kept: {}.", Title::list(&kept)));
         }
         Ok(lines)
     }

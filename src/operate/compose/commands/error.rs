@@ -2,6 +2,8 @@
 
 use std::io;
 
+use sampan_message::{Title, command};
+
 use super::docker::DockerError;
 use super::replicate::SizeError;
 use crate::diagnostic::Diagnostics;
@@ -60,16 +62,18 @@ pub enum CommandError {
 
     #[error("there is no node {node}; the nodes are: {known}")]
     NoSuchNode { node: String, known: String },
-    #[error("no node is ready; see `sampan why`")]
+    #[error("no node is ready; see `{}`", command!("sampan why"))]
     NoReadyNode,
     #[error("node {0} runs an older version of Sampan; upgrade it, or choose another with --node")]
     OldNode(String),
     #[error(
-        "node {node} lacks the image {image}, and the pull policy is never; see `sampan image import`"
+        "node {node} lacks the image {image}, and the pull policy is never; see `{}`",
+        command!("sampan image import")
     )]
     ImageAbsent { image: String, node: String },
     #[error(
-        "the registry no longer has the recorded version of {image} ({digest}), and node {node} lacks it. `sampan compose pull` takes the tag's present image, which may be an update; then run `up` again"
+        "the registry no longer has the recorded version of {image} ({digest}), and node {node} lacks it. `{}` takes the tag's present image, which may be an update; then run `up` again",
+        command!("sampan compose pull")
     )]
     VersionGone {
         image: String,
@@ -95,21 +99,30 @@ pub enum CommandError {
     DockerImage(String, #[source] Cause),
     #[error("cannot copy Docker's volume {0}")]
     Copy(String, #[source] Cause),
-    #[error("the project is down, but volume {0} was not copied to Docker")]
+    #[error(
+        "the project is down, but volume {claim} was not copied to Docker",
+        claim = Title::own(_0)
+    )]
     CopyBack(String, #[source] Cause),
-    #[error("volume {0} could not be created")]
+    #[error("volume {claim} could not be created", claim = Title::own(_0))]
     Unbound(String),
     #[error("cannot list the volumes")]
     Volumes(#[source] Cause),
     #[error("nothing was changed: replicated volumes are disabled in this cluster")]
     ReplicationDisabled,
-    #[error("cannot replicate volume {0}")]
+    #[error("cannot replicate volume {claim}", claim = Title::own(_0))]
     Replication(String, #[source] Cause),
     #[error("--size needs --replicated, and a size from 1Gi to 1Ti")]
     InvalidSize,
-    #[error("--size: {claim} is not among the replicated volumes: {known}")]
+    #[error(
+        "--size: {claim} is not among the replicated volumes: {known}",
+        claim = Title::own(claim)
+    )]
     NoSuchClaim { claim: String, known: String },
-    #[error("nothing was changed: volume {claim} on node {node}")]
+    #[error(
+        "nothing was changed: volume {claim} on node {node}",
+        claim = Title::own(claim)
+    )]
     Size {
         claim: String,
         node: String,
@@ -117,11 +130,14 @@ pub enum CommandError {
     },
 
     #[error(
-        "service {service} {failure}. Nothing was rolled back; see `sampan compose logs`, and run `up` again"
+        "service {service} {failure}. Nothing was rolled back; see `{}`, and run `up` again",
+        command!("sampan compose logs")
     )]
     ServiceFailed { service: String, failure: String },
     #[error(
-        "the data was exchanged, but service {service} {failure}; see `sampan compose logs`. `sampan replaced` lists what was set aside"
+        "the data was exchanged, but service {service} {failure}; see `{}`. `{}` lists what was set aside",
+        command!("sampan compose logs"),
+        command!("sampan replaced")
     )]
     FailedAfterExchange { service: String, failure: String },
     #[error("the services run, but the ports of Service {0} are not published")]
@@ -132,13 +148,19 @@ pub enum CommandError {
     SharedPod { service: String, host: String },
     #[error("service {0} is not running")]
     NotRunning(String),
-    #[error("these services do not exist in the cluster; run `sampan compose up`")]
+    #[error(
+        "these services do not exist in the cluster; run `{}`",
+        command!("sampan compose up")
+    )]
     NotCreated,
     #[error("a node still records an update that was interrupted before it began; try again")]
     InterruptedUpdate,
     #[error("another `up` or `undo` of this project came in between; try again when it has ended")]
     ConcurrentUpdate,
-    #[error("service {0} shares the network of another; use `sampan compose exec`")]
+    #[error(
+        "service {0} shares the network of another; use `{exec}`",
+        exec = command!("sampan compose exec")
+    )]
     SharedNetwork(String),
     #[error("the command's container {0}")]
     OneOff(String),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use sampan_message::command;
 use sampan_volumes_backup_core::update::ContainerImage;
 use sampan_volumes_backup_core::update::workload::{self, Images};
 use serde_json::Value;
@@ -45,7 +46,8 @@ impl PulledImage<'_> {
         let short_new = short(after);
         let finding = match (outdated, self.before) {
             _ if is_undone => format!(
-                "nothing newer than the update that was undone ({short_new}); `sampan compose up --update-again` repeats it"
+                "nothing newer than the update that was undone ({short_new}); `{}` repeats it",
+                command!("sampan compose up --update-again")
             ),
             (Some(old), before) => {
                 let verb = if before == Some(after) {
@@ -54,8 +56,9 @@ impl PulledImage<'_> {
                     "pulled"
                 };
                 format!(
-                    "{verb} a newer image ({short_new}, in place of {}); `sampan compose up` applies it",
-                    short(old)
+                    "{verb} a newer image ({short_new}, in place of {}); `{}` applies it",
+                    short(old),
+                    command!("sampan compose up")
                 )
             }
             (None, before) if is_deployed || before == Some(after) => {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
 use sampan_client::ListParams;
+use sampan_message::command;
 use sampan_types::keys;
 use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
@@ -142,7 +143,8 @@ fn conflicts(plan: &Plan, directories: &[MountedDirectory], unused: &[&str]) -> 
         let shown = path.display();
         match moved_to {
             Some(claim) if is_own && unused.contains(&claim.as_str()) && (is_mounted || has_new_directory) => refusals.push(format!(
-                "the current data of {shown} is in volume {claim}, and that directory or a copy of it is out of date; mount it by that path, which need not exist, or give the data up with `kubectl delete pvc {} -n {namespace}`", sampan_util::text::shell_word(claim)
+                "the current data of {shown} is in volume {claim}, and that directory or a copy of it is out of date; mount it by that path, which need not exist, or give the data up with `{}`",
+                command!("kubectl delete pvc {} -n {}", claim, namespace)
             )),
             Some(claim) if !is_own && is_mounted => refusals.push(format!(
                 "{shown} is out of date: project {namespace} has moved its data into volume {claim}. Projects can share only a directory that was kept with --leave-out"
@@ -202,10 +204,14 @@ pub(super) fn created_directories<'a>(
 
 pub(super) fn describe_unused(claim: &Value) -> String {
     format!(
-        "no active service mounts volume {0}, which has the data of {1}; if it is obsolete, run `kubectl delete pvc {0} -n {2}`",
+        "no active service mounts volume {}, which has the data of {}; if it is obsolete, run `{}`",
         claim.name(),
         claim.annotation(keys::COMPOSE_SOURCE).unwrap_or("a volume"),
-        claim.namespace()
+        command!(
+            "kubectl delete pvc {} -n {}",
+            claim.name(),
+            claim.namespace()
+        )
     )
 }
 

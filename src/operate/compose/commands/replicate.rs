@@ -7,6 +7,7 @@ use std::path::Path;
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_cluster::ha::members::{MemberList, PATH as MEMBERS_PATH};
+use sampan_message::Title;
 use sampan_replication::protocol::arbiter::has_quorum_without;
 use sampan_types::keys;
 use sampan_types::replicated::MAX_BYTES;
@@ -91,7 +92,10 @@ impl Session {
     ) -> Result<()> {
         for Conversion { claim, bytes, .. } in conversions {
             let name = &claim.name;
-            self.note(&format!("volume {name}: replicating"));
+            self.note(&format!(
+                "volume {name}: replicating",
+                name = Title::own(name)
+            ));
             self.bind(claim, survey).await?;
             let key = ObjectKey::new(&self.namespace, name);
             let converted = self.operator.convert_to_replicated(&key, *bytes).await;
@@ -102,7 +106,10 @@ impl Session {
                     ClaimSource::Bind { path } => path.display().to_string(),
                     _ => volume.replaced.unwrap_or_default(),
                 };
-                self.note(&format!("volume {name}: replicated; the original stays in {original}, and is no longer used"));
+                self.note(&format!(
+                    "volume {name}: replicated; the original stays in {original}, and is no longer used",
+                    name = Title::own(name)
+                ));
             }
             self.annotate(
                 "Namespace",

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, ListParams};
+use sampan_message::command;
 use sampan_types::keys::COMPOSE_ONE_OFF;
 use sampan_volumes_backup_core::update::ContainerImage;
 use sampan_volumes_backup_core::update::workload::Images;
@@ -184,7 +185,8 @@ impl Session {
         };
         if let Err(error) = deletion.await {
             self.warn(&format!(
-                "Pod {name} may be left, until `sampan compose down`: {error}"
+                "Pod {name} may be left, until `{}`: {error}",
+                command!("sampan compose down")
             ));
         }
     }

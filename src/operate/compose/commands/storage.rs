@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_client::volume_claims::SELECTED_NODE;
+use sampan_message::{Title, command};
 use sampan_types::keys;
 use sampan_volumes_backup_core::Volume;
 use serde_json::{Value, json};
@@ -94,12 +95,14 @@ impl Session {
             copied.map_err(|error| CommandError::Copy(source.name.clone(), error.into()))?;
         self.note(&format!(
             "volume {name}: copied from Docker's {}",
-            source.name
+            source.name,
+            name = Title::own(name)
         ));
         if let Some(path) = replaced {
             self.note(&format!(
                 "volume {name}: its earlier data is set aside in {}",
-                path.display()
+                path.display(),
+                name = Title::own(name)
             ));
         }
 
@@ -252,8 +255,9 @@ pub(super) fn users_of_copies<'a>(
         if volume.replicated().is_some() || Some(&volume.node) != survey.options.home_node.as_ref()
         {
             refusals.push(format!(
-                "volume {} is replicated or on another node; `sampan compose down -v` moves it to the trash, and the next `up` copies Docker's",
-                volume.claim.name
+                "volume {} is replicated or on another node; `{}` moves it to the trash, and the next `up` copies Docker's",
+                Title::own(&volume.claim.name),
+                command!("sampan compose down -v")
             ));
         }
     }
@@ -284,7 +288,9 @@ pub(super) fn misplaced_data(plan: &Plan, survey: &Survey, volumes: &[Volume]) -
     for Claim { name, .. } in &plan.claims {
         if survey.claim(name).is_some_and(|live| live.is_deleting()) {
             refusals.push(format!(
-                "volume {name} is being deleted; run `sampan compose down` to let it go"
+                "volume {name} is being deleted; run `{}` to let it go",
+                command!("sampan compose down"),
+                name = Title::own(name)
             ));
         }
         let directory = volumes
@@ -294,8 +300,9 @@ pub(super) fn misplaced_data(plan: &Plan, survey: &Survey, volumes: &[Volume]) -
             && Some(node) != survey.options.home_node.as_ref()
         {
             refusals.push(format!(
-                "{} is on node {node}; use --node {node}, or move the project with `sampan app move`",
-                path.display()
+                "{} is on node {node}; use --node {node}, or move the project with `{}`",
+                path.display(),
+                command!("sampan app move")
             ));
         }
     }

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
+use sampan_message::{Title, command};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_repository::config::Config;
@@ -58,24 +59,33 @@ impl Session {
                 .iter()
                 .map(|(path, reason)| format!("{}: {reason}", path.display())),
         );
+        // The claims may be new. If their titles cannot be read, the summary has their names.
+        self.operator
+            .volume_titles()
+            .await
+            .unwrap_or_default()
+            .register();
         for claim in &plan.claims {
             match volumes.iter().find(|(volume, _)| {
                 volume.claim.namespace == self.namespace && volume.claim.name == claim.name
             }) {
                 Some((_, Frequency::Never)) => {
-                    left_out.push(format!("{}: it has opted out", claim.name))
+                    left_out.push(format!("{}: it has opted out", Title::own(&claim.name)))
                 }
                 Some((volume, _)) => covered.push(describe(claim, volume)),
                 None => left_out.push(format!(
                     "{}: it has no volume that Sampan backs up",
-                    claim.name
+                    Title::own(&claim.name)
                 )),
             }
         }
         let volumes_heading = if has_backups {
-            "Volumes, which backups include"
+            "Volumes, which backups include".to_owned()
         } else {
-            "Volumes, NOT backed up until you run `sampan backup setup`"
+            format!(
+                "Volumes, NOT backed up until you run `{}`",
+                command!("sampan backup setup")
+            )
         };
 
         let files_heading = if has_backups {
@@ -107,7 +117,7 @@ impl Session {
                 "Routes NOT served until you add --confirm-routes",
                 Vec::from_iter(plan.withheld.clone()),
             ),
-            (volumes_heading, covered),
+            (&volumes_heading, covered),
             (files_heading, files),
             ("Left out of backups", left_out),
             (&format!("Services pinned to node {home}"), pinned.collect()),
@@ -117,7 +127,10 @@ impl Session {
             }
         }
         if plan.claims.iter().any(|claim| claim.replicate) {
-            lines.push("A replicated volume does not grow by itself: use `sampan compose up --size NAME=20Gi`.".to_owned());
+            lines.push(format!(
+                "A replicated volume does not grow by itself: use `{}`.",
+                command!("sampan compose up --size NAME=20Gi")
+            ));
         }
         Ok(lines)
     }
@@ -203,13 +216,13 @@ fn describe(claim: &Claim, volume: &Volume) -> String {
     };
     match &claim.source {
         ClaimSource::Bind { path } if volume.is_static => {
-            format!("{}: {} {location}", claim.name, path.display())
+            format!("{}: {} {location}", Title::own(&claim.name), path.display())
         }
         ClaimSource::Bind { path } => format!(
             "{}: {location}; {} is no longer used",
-            claim.name,
+            Title::own(&claim.name),
             path.display()
         ),
-        _ => format!("{}: {location}", claim.name),
+        _ => format!("{}: {location}", Title::own(&claim.name)),
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sampan_api::json::Json as _;
+use sampan_message::{Title, command};
 use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
 
@@ -159,7 +160,10 @@ impl Session {
         let is_update = update.is_some();
         let rolled_out = self.roll_out(&plan, &steps.changes, options, update).await;
         if is_update && matches!(rolled_out, Err(CommandError::ServiceFailed { .. })) {
-            self.note("If the update is the cause, `sampan compose undo` brings back the earlier images and data.");
+            self.note(&format!(
+                "If the update is the cause, `{}` brings back the earlier images and data.",
+                command!("sampan compose undo")
+            ));
         }
         rolled_out?;
         self.remove(&last, None).await?;
@@ -303,11 +307,12 @@ impl Steps<'_> {
                 .iter()
                 .map(|copy| format!("would copy Docker's volume {}", copy.source.name)),
         );
-        lines.extend(
-            self.conversions
-                .iter()
-                .map(|conversion| format!("would replicate volume {}", conversion.claim.name)),
-        );
+        lines.extend(self.conversions.iter().map(|conversion| {
+            format!(
+                "would replicate volume {}",
+                Title::own(&conversion.claim.name)
+            )
+        }));
         if lines.is_empty() {
             lines.push("no object would change".to_owned());
         }

@@ -2,6 +2,7 @@
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_message::command;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_volumes_backup_commands::{
@@ -64,19 +65,24 @@ pub(super) fn image_lines(images: &Images) -> String {
     lines.collect()
 }
 
-fn describe(protection: Protection) -> &'static str {
+fn describe(protection: Protection) -> String {
+    let undo = command!("sampan compose undo");
     match protection {
         Protection::Whole => {
-            "there is a snapshot of the volumes; `sampan compose undo` returns to it"
+            format!("there is a snapshot of the volumes; `{undo}` returns to it")
         }
         Protection::LaterAttempt => {
-            "this version may have run on the data before; `sampan compose undo` shows the snapshots of then and of now"
+            format!(
+                "this version may have run on the data before; `{undo}` shows the snapshots of then and of now"
+            )
         }
         Protection::Rollback => {
-            "only the images go back; `sampan compose undo` also brings back the data from before the update"
+            format!(
+                "only the images go back; `{undo}` also brings back the data from before the update"
+            )
         }
         Protection::Unknown => {
-            "a node has confirmed no new snapshot, so `sampan compose undo` may return to an older one"
+            format!("a node has confirmed no new snapshot, so `{undo}` may return to an older one")
         }
     }
 }
@@ -265,7 +271,7 @@ impl Session {
             let claims = Vec::from_iter(update.volumes.iter().map(|volume| volume.claim.clone()));
             self.operator.report_unprotected(&claims, &failures).await;
             if let Some(protection) = protection {
-                self.note(describe(protection));
+                self.note(&describe(protection));
             }
             Ok(marker)
         }
@@ -361,9 +367,10 @@ impl Session {
             let confirmed = self.operator.confirm_undo(&request).await;
             let Some(confirmed) = confirmed.map_err(|error| CommandError::Undo(error.into()))?
             else {
-                return Ok(vec![
-                    "If a service is stopped, `sampan compose start` starts it.".to_owned(),
-                ]);
+                return Ok(vec![format!(
+                    "If a service is stopped, `{}` starts it.",
+                    command!("sampan compose start")
+                )]);
             };
             let summary = confirmed.summary.clone();
             let is_last = !confirmed.precedes_request;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use sampan_message::command;
 use sampan_types::keys;
 use serde_json::{Value, json};
 
@@ -134,9 +135,8 @@ impl<'a> Storage<'a> {
             && context.facts.data_files.contains(&bind.path)
         {
             mount.refuse(format!(
-                "the file {shown} is gone. `sampan volume restore {} -n {}` brings it back; to start without its data, create an empty one",
-                binds::claim_name(&bind.path),
-                context.namespace
+                "the file {shown} is gone. `{}` brings it back; to start without its data, create an empty one",
+                command!("sampan volume restore {} -n {}", binds::claim_name(&bind.path), context.namespace)
             ));
         }
         let inner = self

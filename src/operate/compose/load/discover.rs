@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use sampan_message::command;
+
 use super::context::{Context, STDIN, Scope};
 use super::dotenv::VariableFile;
 use super::node::{Map, Node};
@@ -164,8 +166,9 @@ fn search(context: &mut Context, start: &Path) -> Result<Vec<PathBuf>> {
         }
     }
     Err(Diagnostic::new(format!(
-        "no compose.yaml or docker-compose.yml in {} or above it; name a file with -f. `sampan app restore NAME --files` brings back one that was deleted",
-        start.display()
+        "no compose.yaml or docker-compose.yml in {} or above it; name a file with -f. `{}` brings back one that was deleted",
+        start.display(),
+        command!("sampan app restore NAME --files")
     )))
 }
 

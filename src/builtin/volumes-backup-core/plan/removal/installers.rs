@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use sampan_api::json::Json as _;
+use sampan_message::command;
 use sampan_types::app::{App, AppKind};
 use sampan_types::keys;
 use sampan_volumes::SYSTEM_NAMESPACE;
@@ -26,9 +27,13 @@ pub(super) fn of(all: &[SavedObject], app: &App, deleted: &[&SavedObject]) -> BT
     // Deleting it first would have Helm delete the claims that have no trash.
     lines.extend(charts.iter().map(|chart| {
         format!(
-            "HelmChart {0} would install it again: after the removal, run `kubectl delete helmchart {0} -n {1}`.",
+            "HelmChart {} would install it again: after the removal, run `{}`.",
             chart.name(),
-            chart.saved.namespace()
+            command!(
+                "kubectl delete helmchart {} -n {}",
+                chart.name(),
+                chart.saved.namespace()
+            )
         )
     }));
 

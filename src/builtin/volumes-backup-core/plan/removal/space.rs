@@ -1,5 +1,7 @@
 //! Whether a removal would lose data, because the trash of a nearly full disk deletes a volume at once.
 
+use sampan_message::{Title, command};
+
 /// The flag with which the owner accepts that.
 pub const ALLOW_DATA_LOSS: &str = "allow-data-loss";
 
@@ -29,7 +31,7 @@ pub struct EndangeredVolume {
 pub struct OnlyCopyError {
     danger: String,
     remedy: &'static str,
-    backup: &'static str,
+    backup: String,
 }
 
 /// Fails if one of these volumes gets no snapshot. An earlier snapshot does not count: it lacks the latest writes.
@@ -44,21 +46,25 @@ pub fn check(volumes: &[EndangeredVolume], backups: Backups) -> Result<(), OnlyC
     let (danger, remedy) = match &volume.error {
         None => (
             format!(
-                "the trash would delete volume {claim} at once, because its disk on node {node} is nearly full"
+                "the trash would delete volume {claim} at once, because its disk on node {node} is nearly full",
+                claim = Title::own(claim)
             ),
             "Free some space there",
         ),
         Some(error) => (
             format!(
-                "it is unknown whether the trash of node {node} has space for volume {claim} ({error})"
+                "it is unknown whether the trash of node {node} has space for volume {claim} ({error})",
+                claim = Title::own(claim)
             ),
             "Try again when that node can tell",
         ),
     };
     let backup = match backups {
-        Backups::NotSetUp => "run `sampan backup setup DIRECTORY`",
-        _ if volume.has_opted_out => "take the annotation sampan.io/backup off its claim",
-        _ => "leave out --no-backup",
+        Backups::NotSetUp => format!("run `{}`", command!("sampan backup setup DIRECTORY")),
+        _ if volume.has_opted_out => {
+            "take the annotation sampan.io/backup off its claim".to_owned()
+        }
+        _ => "leave out --no-backup".to_owned(),
     };
     Err(OnlyCopyError {
         danger,

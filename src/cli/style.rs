@@ -1,0 +1,45 @@
+//! Sets how this command's messages show commands and claims: as the owner types and calls them. JSON stays plain.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use clap::ArgMatches;
+use sampan_message::Style;
+use sampan_volumes_backup_commands::Operator;
+use sampan_volumes_backup_core::plan::titles::VolumeTitles;
+
+/// The subcommands about apps and their data. Others, such as `server`, store their messages for any reader.
+const COMMANDS: [&str; 7] = [
+    "app", "volume", "backup", "compose", "undo", "restore", "replaced",
+];
+
+static IS_ON: AtomicBool = AtomicBool::new(false);
+
+/// Makes next steps work as this command was typed. `given` are the arguments of its innermost subcommand.
+pub(crate) fn begin(command: &str, given: &ArgMatches) {
+    let is_json =
+        |id: &&str| matches!(given.try_get_one::<String>(id), Ok(Some(format)) if format == "json");
+    if !COMMANDS.contains(&command) || ["output", "format"].iter().any(is_json) {
+        return;
+    }
+    IS_ON.store(true, Ordering::Relaxed);
+    Style::update(|style| {
+        style.uses_sudo = std::env::var_os("SUDO_USER").is_some_and(|user| !user.is_empty());
+        style.wraps_kubectl = true;
+    });
+}
+
+/// Makes each `sampan compose` in a message repeat a flag.
+pub(crate) fn add_project_flag(flag: &'static str, value: &str) {
+    Style::update(|style| style.project_flags.push((flag, value.to_owned())));
+}
+
+pub(crate) fn add_titles(titles: &VolumeTitles) {
+    if IS_ON.load(Ordering::Relaxed) {
+        titles.register();
+    }
+}
+
+/// If the titles cannot be read, messages keep the names of the claims, which every command takes too.
+pub(crate) async fn load_titles(operator: &Operator) {
+    add_titles(&operator.volume_titles().await.unwrap_or_default());
+}

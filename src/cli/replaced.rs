@@ -163,7 +163,7 @@ fn way_back(data: &ReplacedData, inventory: &Inventory) -> String {
         .iter()
         .find(|listed| listed.path.file_name() == data.path.file_name())
     {
-        return sampan_message::Command::stored(&listed.command()).to_string();
+        return listed.command().to_string();
     }
     let advice = match data.kind {
         Kind::Volume => "stop its app, and `mv` the entries back into the volume's directory",

@@ -55,7 +55,7 @@ impl App {
                 .as_str()
                 .filter(|value| !value.is_empty())
         };
-        let (kind, name) = if let Some(project) = label(keys::COMPOSE_PROJECT) {
+        let (kind, name) = if let Some(project) = project_of(object) {
             (AppKind::ComposeProject, project.to_owned())
         } else if let Some(instance) = object
             .annotation(RELEASE_ANNOTATION)
@@ -87,6 +87,13 @@ impl fmt::Display for App {
             AppKind::Workload => write!(out, "{name} in namespace {namespace}"),
         }
     }
+}
+
+/// The Compose project of an object. A project is its namespace, so the label on a copy in another one names none.
+pub fn project_of(object: &Value) -> Option<&str> {
+    let project = object["metadata"]["labels"][keys::COMPOSE_PROJECT].as_str()?;
+    let is_own = object.namespace().is_empty() || object.namespace() == project;
+    (is_own && !project.is_empty()).then_some(project)
 }
 
 /// Whether the text can name a release or a workload. The API validates neither annotations nor the names of owners.
@@ -160,9 +167,14 @@ mod tests {
         let release = || json!({RELEASE_ANNOTATION: "photos"});
         for (labels, annotations, expected) in [
             (
-                json!({keys::COMPOSE_PROJECT: "notes"}),
+                json!({keys::COMPOSE_PROJECT: "home"}),
                 release(),
-                "project notes",
+                "project home",
+            ),
+            (
+                json!({keys::COMPOSE_PROJECT: "notes"}),
+                json!({}),
+                "Deployment/web in namespace home",
             ),
             (
                 json!({INSTANCE_LABEL: "other"}),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use jiff::{SignedDuration, Timestamp};
 use sampan_duration::Syntax;
+use sampan_message::{Title, command};
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
@@ -176,16 +177,27 @@ impl NewerSnapshot {
 
     /// One sentence, with the command for either choice.
     pub fn advice(&self, namespace: &str, claim: &str) -> String {
-        let claim = format!("{claim} -n {namespace}");
-        let keep = format!("`sampan volume backup {claim} --as-newest` keeps the present data");
+        let claim = Title::of(namespace, claim);
+        let backup = command!(
+            "sampan volume backup {} -n {} --as-newest",
+            claim,
+            namespace
+        );
+        let keep = format!("`{backup}` keeps the present data");
         let Self { id, time, .. } = self;
         if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return format!(
                 "the volume was older than a snapshot that is no longer listed; {keep}"
             );
         }
+        let restore = command!(
+            "sampan volume restore {} -n {} --snapshot {}",
+            claim,
+            namespace,
+            id
+        );
         format!(
-            "the volume may be older than its snapshot {id} of {time:.0}; `sampan volume restore {claim} --snapshot {id}` returns to that, and {keep}"
+            "the volume may be older than its snapshot {id} of {time:.0}; `{restore}` returns to that, and {keep}"
         )
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
-use sampan_util::text::is_unprintable;
+use sampan_message::{Command, Title, Untrusted, command};
 use serde::{Deserialize, Serialize};
 
 use crate::{annotation, keys};
@@ -82,30 +82,32 @@ pub struct UnusedVolume {
 
 impl UnusedVolume {
     /// The command that brings it back.
-    pub fn command(&self) -> String {
+    pub fn command(&self) -> Command {
         let (namespace, name) = self.claim.split_once('/').unwrap_or_default();
-        let command = format!(
-            "sampan volume restore {name} -n {namespace} --from-trash {}",
+        let claim = Title::of(namespace, name);
+        let restore = command!(
+            "sampan volume restore {} -n {} --from-trash {}",
+            claim,
+            namespace,
             self.id
         );
         match &self.to_claim {
-            Some(new) => format!("{command} --to-claim {new}"),
-            None => command,
+            Some(new) => command!(restore; "--to-claim {}", new),
+            None => restore,
         }
     }
 
     /// One sentence with its claim, its place and its command.
     pub fn describe(&self) -> String {
-        let state = self.reason.state();
-        let line = format!(
-            "data of claim {} is {state} in {}:{} since {:.0}; `{}` brings it back",
-            self.claim,
-            self.node,
-            self.path.display(),
+        let place = format!("{}:{}", self.node, self.path.display());
+        format!(
+            "data of claim {} is {} in {} since {:.0}; `{}` brings it back",
+            Title::of_key(&self.claim),
+            self.reason.state(),
+            Untrusted::new(&place),
             self.since,
             self.command()
-        );
-        line.replace(is_unprintable, " ")
+        )
     }
 
     /// Whether its command is safe to paste into a shell.

@@ -1,7 +1,7 @@
 //! Asks the owner where the copies of a claim have diverged.
 
 use sampan_client::ObjectKey;
-use sampan_message::{Command, Title, command};
+use sampan_message::{Title, command};
 use sampan_util::text::is_unprintable;
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::lineage;
@@ -64,7 +64,7 @@ impl Operator {
                 command!(restore; "--snapshot {}", snapshot.short_id())
             }
             DataCopy::Trashed(entry) => command!(restore; "--from-trash {}", entry.volume),
-            DataCopy::Unclaimed(found) => Command::stored(&found.command()),
+            DataCopy::Unclaimed(found) => found.command(),
             DataCopy::InUse(..) | DataCopy::Replica(..) => return None,
         };
         Some(format!("{what}; `{command}` uses that").replace(is_unprintable, " "))

@@ -1,7 +1,7 @@
 //! How volumes and their backups are shown.
 
 use jiff::Timestamp;
-use sampan_message::{Command, Title, command};
+use sampan_message::{Title, command};
 use sampan_types::backup::{ClusterJob, Consistency, Status};
 use sampan_types::inventory::UnusedVolume;
 use sampan_util::text::is_unprintable;
@@ -181,7 +181,7 @@ pub(super) fn unclaimed_table(volumes: &[UnusedVolume]) -> Vec<String> {
     for (row, volume) in rows.zip(volumes) {
         lines.push(row);
         lines.push(format!("  path:    {}", volume.path.display()).replace(is_unprintable, " "));
-        lines.push(format!("  restore: {}", Command::stored(&volume.command())));
+        lines.push(format!("  restore: {}", volume.command()));
     }
     lines
 }
@@ -189,7 +189,7 @@ pub(super) fn unclaimed_table(volumes: &[UnusedVolume]) -> Vec<String> {
 pub(super) fn unclaimed_json(volume: &UnusedVolume) -> Value {
     json!({
         "id": volume.id, "claim": volume.claim, "volume": volume.volume, "node": volume.node, "path": volume.path,
-        "reason": volume.reason, "since": volume.since, "command": volume.command(),
+        "reason": volume.reason, "since": volume.since, "command": volume.command().to_string(),
     })
 }
 

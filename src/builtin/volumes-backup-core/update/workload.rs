@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use sampan_api::json::Json as _;
 use sampan_message::{Command, command};
 use sampan_types::app::workload_of;
-use sampan_types::keys;
 use sampan_util::text::{bounded, shell_word};
 use serde_json::Value;
 
@@ -38,7 +37,7 @@ pub(crate) fn runs_once(key: &str) -> bool {
 }
 
 pub fn is_of_project(object: &Value) -> bool {
-    object["metadata"]["labels"][keys::COMPOSE_PROJECT].is_string()
+    sampan_types::app::project_of(object).is_some()
 }
 
 fn spec_pointer(object: &Value) -> &'static str {

@@ -115,7 +115,7 @@ fn on_node(volume: &UnusedVolume) -> DataCopy {
             volume.node,
             volume.path.display()
         ),
-        command: Command::stored(&volume.command()),
+        command: volume.command(),
     }
 }
 

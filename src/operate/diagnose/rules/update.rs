@@ -122,8 +122,8 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
         return;
     }
     let own = App::of(object);
-    // A copy of a project in another namespace has the project's label too.
-    if own.kind == AppKind::ComposeProject && own.name == own.namespace {
+
+    if own.kind == AppKind::ComposeProject {
         problem.next = command!("sampan compose undo").about(&own.namespace, &own.name);
     } else if own.kind == AppKind::Instance {
         problem.next = command!("sampan app undo").about(&own.namespace, &own.name);

@@ -125,7 +125,7 @@ fn a_report_outlasts_a_disk_that_cannot_be_read() {
     };
     assert_eq!(json!(after("/usb")), json!([entry("a/b")]));
     assert_eq!(
-        after("/usb")[0].command(),
+        after("/usb")[0].command().to_string(),
         "sampan volume restore b -n a --from-trash unclaimed-1 --to-claim b-1"
     );
     assert_eq!(after("/other"), []);

@@ -21,8 +21,8 @@ DELIBERATE = {
         r"Sampan Container/\S+: lastState=",
     "fsGroup leaves the read-only top directory of these volumes alone, and anyone may enter it":
         r"\w+ Process/\S+: directory=\S+ drwxrw[sx]rw[tx] 0:\d+ \((configMap|secret|downwardAPI|projected)\)$",
-    "Only volumes with a Secret or a token are kept in memory":
-        r"\w+ Process/\S+: filesystem=\S+ \w+ \((downwardAPI|projected)\)$",
+    "Downward API volumes are on the disk":
+        r"\w+ Process/\S+: filesystem=\S+ \w+ \(downwardAPI\)$",
 }
 
 # The twins run upstream's 1.34, and we serve 1.37.

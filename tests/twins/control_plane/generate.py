@@ -167,6 +167,11 @@ class History:
         """The step names the app, and the Pod by its place among that app's."""
         rng = self.rng
         verb = rng.choice(["delete-pod", "evict", "evict", "end", "toggle-probe", "relabel", "hold-pod"])
+        target = rng.choice(self.workloads)
+        # Kept: which Pods a parallel StatefulSet still creates when the name of one is taken.
+        if verb == "relabel" and target.arguments["spec"].get("podManagementPolicy") == "Parallel":
+            verb = "delete-pod"
+
         arguments: Json = {"index": rng.randrange(4)}
         if verb == "end":
             arguments["exitCode"] = rng.choice([0, 1, 42])
@@ -174,7 +179,7 @@ class History:
             arguments |= some(rng, 0.3, gracePeriodSeconds=0)
         if verb == "hold-pod":
             self.sequels.append(Step("release"))
-        return Step(verb, "Pod", rng.choice(self.workloads).name, arguments)
+        return Step(verb, "Pod", target.name, arguments)
 
     def disturb_node(self) -> Step:
         node = Step("create", "Node", self.rng.choice(NODES))

@@ -1,4 +1,8 @@
-"""Draws a scenario: a Pod with what it mounts, and the events that it then meets."""
+"""Draws a scenario: a Pod with what it mounts, and the events that it then meets.
+
+"Kept" marks where a generator avoids a deliberate difference of docs/reference/node.md, after which the two sides
+would part for good.
+"""
 from random import Random
 
 from client import Json
@@ -25,8 +29,17 @@ def generate(seed: int) -> Scenario:
     steps += [Step("restart"), history.draw_event()]
     # After a boot, two Pods would race to mount the claim first.
     steps += [history.delete("second") if "second" in history.pods else history.draw_event()]
-    steps += [Step("power-cut"), history.draw_event()]
+    if claim_options is None or not regroups_at_boot(steps):
+        steps += [Step("power-cut"), history.draw_event()]
     return tuple(steps)
+
+
+def regroups_at_boot(steps: list[Step]) -> bool:
+    """Kept: after a reboot, only upstream applies fsGroup to a claim again."""
+    contexts = [step.arguments["spec"]["securityContext"] for step in steps
+                if (step.verb, step.kind) == ("create", "Pod")]
+    return any("fsGroup" in context and (len(contexts) > 1 or "fsGroupChangePolicy" not in context)
+               for context in contexts)
 
 
 def draw_claim(rng: Random, options: list[str]) -> list[Step]:

@@ -59,11 +59,7 @@ def note_facts(notes: Path) -> Iterator[str]:
 def volume_kinds(pod: Json, name: str) -> dict[str, str]:
     """The kind of each volume that a container mounts, by its path."""
     spec = pod["spec"]
-    kinds = {}
-    for volume in spec["volumes"]:
-        kind = next(key for key in volume if key != "name")
-        has_secret = any({"secret", "serviceAccountToken"} & set(source) for source in volume[kind].get("sources", []))
-        kinds[volume["name"]] = "secret" if has_secret else kind
+    kinds = {volume["name"]: next(key for key in volume if key != "name") for volume in spec["volumes"]}
     container = next(entry for entry in spec["containers"] + spec.get("initContainers", []) if entry["name"] == name)
     return {mount["mountPath"]: kinds[mount["name"]] for mount in container["volumeMounts"]}
 

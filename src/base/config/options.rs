@@ -1024,7 +1024,7 @@ pub static OPTIONS: &[OptionDef] = &[
         "NAME",
         None,
         Both,
-        "OCI runtime of new Pods: runc, or crun where it passes a trial (default: crun on a new node, runc on an existing one)",
+        "OCI runtime of new Pods: runc, or crun where it passes a trial (default: runc)",
         |s, v| {
             s.default_runtime = Some(DefaultRuntime::parse(v)?);
             Ok(())

@@ -11,6 +11,9 @@ pub const NETWORK_NOT_READY: &str = "container runtime network not ready";
 pub const RUNTIME_LACKS: Template<3> =
     Template::new("the container runtime ({}) does not support {}; that needs at least {}");
 
+/// The reason of the condition `PodReadyToStartContainers` of a Pod whose sandbox runs on crun.
+pub const RUNS_ON_CRUN: &str = "RunsOnCrun";
+
 /// The output of an exec probe that was ended: its quoted command and the seconds.
 pub const EXEC_TIMED_OUT: Template<2> = Template::new("command timed out: {} timed out after {}s");
 

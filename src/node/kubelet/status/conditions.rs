@@ -4,6 +4,7 @@ use crate::plan::{Observed, is_resizing, restart_all, sandbox_need};
 use crate::pod;
 use crate::status::wire_time;
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodStatus};
+use sampan_reasons::kubelet::RUNS_ON_CRUN;
 
 const OWNED: [&str; 5] = [
     "PodReadyToStartContainers",
@@ -137,7 +138,7 @@ fn sandbox_ready(observed: &Observed<'_>) -> ConditionValue {
         .is_some_and(|sandbox| sandbox.is_on_crun);
     ConditionValue {
         is_true,
-        reason: (is_true && is_on_crun).then_some("RunsOnCrun"),
+        reason: (is_true && is_on_crun).then_some(RUNS_ON_CRUN),
         message: None,
     }
 }

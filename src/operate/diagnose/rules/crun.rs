@@ -1,5 +1,6 @@
 //! The ways in which a container can fail on crun although it works on runc.
 
+use sampan_reasons::kubelet::RUNS_ON_CRUN;
 use serde_json::Value;
 
 use super::logs;
@@ -29,7 +30,7 @@ pub(super) fn in_start_error(pod: &Value, error: &str) -> Option<String> {
 /// How the Pod gets runc; `None` if it does not run on crun.
 fn remedy(pod: &Value) -> Option<&'static str> {
     let sandbox = pod.holds("PodReadyToStartContainers");
-    let is_reported = sandbox.is_some_and(|condition| condition["reason"] == "RunsOnCrun");
+    let is_reported = sandbox.is_some_and(|condition| condition["reason"] == RUNS_ON_CRUN);
     match pod.text("spec.runtimeClassName") {
         "" if is_reported => Some(
             "to try runc, remove --default-runtime=crun from its node if that is set, and replace the Pod",

@@ -77,6 +77,13 @@ fn may_have_had_files(volume: &Volume) -> Result<bool, disk::Error> {
     Ok(volume.status().bytes > Some(own))
 }
 
+/// Whether the kubelet creates the directory if it is missing. Otherwise the owner wants the app to wait for it.
+fn is_created_on_demand(volume: &Volume) -> bool {
+    let spec = volume.object.spec.as_ref();
+    let source = spec.and_then(|spec| spec.host_path.as_ref());
+    source.is_some_and(|source| source.type_.as_deref() == Some("DirectoryOrCreate"))
+}
+
 fn record_behind(
     volume: &Volume,
     newer: &NewerSnapshot,
@@ -88,8 +95,10 @@ fn record_behind(
     if content::is_empty(volume)? {
         content::check_is_mounted(volume)?;
     }
-    if !volume.is_file() && !disk::exists(&volume.path)? {
-        // The kubelet is about to create it.
+    if !disk::exists(&volume.path)? {
+        if !is_created_on_demand(volume) {
+            return Ok(());
+        }
         disk::create_dir(&volume.path, disk::EXECUTABLE)?;
     }
     let spare = volume.spare_position(agent_dir);
@@ -97,4 +106,32 @@ fn record_behind(
     let mut position = order::advance(&copies.cluster, revision, &before);
     position.behind.clone_from(&newer.run);
     Ok(position::write(&volume.path, spare.as_deref(), &position)?)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use sampan_data_dir::Scratch;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_missing_directory_is_created_only_if_the_kubelet_would() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-start").unwrap();
+        for (kind, is_created) in [
+            ("DirectoryOrCreate", true),
+            ("Directory", false),
+            ("File", false),
+        ] {
+            let mut volume = crate::tests::volume("data");
+            volume.path = scratch.path.join(kind);
+            let spec = json!({"hostPath": {"path": volume.path, "type": kind}});
+            volume.object.spec = serde_json::from_value(spec).unwrap();
+
+            let newer = NewerSnapshot::unlisted("ab");
+            record_behind(&volume, &newer, &Copies::default(), &scratch.path, 1).unwrap();
+            assert_eq!(volume.path.exists(), is_created, "{kind}");
+        }
+    }
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use sampan_types::backup::NewerSnapshot;
-use sampan_util::disk;
+use sampan_util::{disk, fstab};
 use sampan_volumes::position;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::order;
@@ -29,6 +29,10 @@ impl TaskRun<'_> {
             let volume = self.own_volume(name).await?;
             let is_new = new.contains(name);
             let surveyed = blocking(move || {
+                // Its Pods wait for that disk, whose data is newer than any snapshot.
+                if fstab::check_volume(&volume.path).is_err() {
+                    return Ok(None);
+                }
                 let is_empty = content::is_empty(&volume)?;
                 let is_doubtful = is_new || (is_empty && may_have_had_files(&volume)?);
                 Ok(is_doubtful.then_some((volume, is_empty, is_new)))

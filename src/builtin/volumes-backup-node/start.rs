@@ -68,11 +68,13 @@ impl TaskRun<'_> {
 }
 
 /// Whether the directory has files, such as a `.gitkeep`, but not the data of its last snapshot.
+///
+/// Their age proves nothing, because many apps write all of their files anew.
 fn is_fresh_checkout(volume: &Volume, copies: &Copies) -> anyhow::Result<bool> {
     let Some(last) = copies.last_of(&volume.name).filter(|_| !volume.is_file()) else {
         return Ok(false);
     };
-    Ok(!Content::of(volume, last.time.into())?.resembles(last))
+    Ok(Content::of(volume, last.time.into())?.is_far_smaller_than(last))
 }
 
 /// Whether the last backup has counted more than the volume's own blocks.
@@ -116,9 +118,33 @@ fn record_behind(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use sampan_data_dir::Scratch;
+    use sampan_types::backup::Consistency;
+    use sampan_volumes_backup_core::snapshot::Snapshot;
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_file_that_was_written_anew_and_a_little_shorter_is_no_fresh_checkout() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-checkout").unwrap();
+        let mut volume = crate::tests::volume("data");
+        volume.path.clone_from(&scratch.path);
+        let mut copies = Copies::default();
+        copies.snapshots.push(Snapshot {
+            volume: volume.name.clone(),
+            bytes: 100,
+            consistency: Consistency::Stopped,
+            ..Snapshot::default()
+        });
+        for (bytes, expected) in [(99, false), (1, true)] {
+            std::fs::write(volume.path.join("dump.rdb"), vec![0; bytes]).unwrap();
+            assert_eq!(
+                is_fresh_checkout(&volume, &copies).unwrap(),
+                expected,
+                "{bytes}"
+            );
+        }
+    }
 
     #[test]
     fn a_missing_directory_is_created_only_if_the_kubelet_would() {

@@ -87,6 +87,11 @@ impl Content {
     pub(crate) fn resembles(&self, last: &Snapshot) -> bool {
         self.older_bytes >= last.bytes.div_ceil(2) || self.bytes >= last.bytes
     }
+
+    /// Whether it has less than half of the snapshot's size.
+    pub(crate) fn is_far_smaller_than(&self, last: &Snapshot) -> bool {
+        self.bytes < last.bytes.div_ceil(2)
+    }
 }
 
 /// Like [`Content::is_empty`], but stops at the first file.

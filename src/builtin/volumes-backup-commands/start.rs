@@ -64,14 +64,14 @@ impl Operator {
                 checked => checked?.newer_snapshots,
             };
             for volume in own {
-                let recorded = volume.status().newer_snapshot;
-                let Some(newer) = found.remove(&volume.name).or(recorded.clone()) else {
-                    continue;
-                };
-                if recorded.is_none() {
-                    annotate(&self.client, &volume.name, new_line(&volume, &newer)).await?;
+                let missed = found.remove(&volume.name);
+                // Also if it is behind already, because the data of its last fresh start is earlier data now.
+                if let Some(newer) = &missed {
+                    annotate(&self.client, &volume.name, new_line(&volume, newer)).await?;
                 }
-                behind.push((volume, newer));
+                if let Some(newer) = missed.or(volume.status().newer_snapshot) {
+                    behind.push((volume, newer));
+                }
             }
         }
         Ok(behind)

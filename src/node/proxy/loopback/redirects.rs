@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
 
 use sampan_netlink::Error;
 use sampan_netlink::nft::build::{Field, TCP, dnat, value_map};
@@ -21,11 +22,16 @@ const TABLE_NAME: &str = "sampan-localhost";
 const RELAYS: &str = "relays";
 /// Host ports and the ports that Docker publishes come first.
 const AFTER_HOST_PORTS: i32 = priority::DSTNAT + 10;
+/// How long a port stays a program's after it was last seen in use. Otherwise the clients of a program that restarts
+/// could reconnect to the Service, and stay there.
+pub(super) const RESTART_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Redirects {
     /// The port of each relay's listener, by the port that it serves.
     pub(super) relays: BTreeMap<u16, u16>,
+    /// When a program of the host was last seen on each port.
+    pub(super) last_used: BTreeMap<u16, Instant>,
     /// The socket that owns the table, and the table's content.
     loaded: Option<(Connection, Ruleset)>,
 }
@@ -38,8 +44,13 @@ impl Redirects {
         if self.relays.is_empty() {
             return Ok(true);
         }
+        self.last_used
+            .retain(|_, seen| seen.elapsed() < RESTART_GRACE);
+        for &port in self.relays.keys().filter(|port| !is_free(**port)) {
+            self.last_used.insert(port, Instant::now());
+        }
         let mut free = self.relays.clone();
-        free.retain(|port, _| is_free(*port));
+        free.retain(|port, _| !self.last_used.contains_key(port));
 
         let (mut kernel, before) = match loaded {
             Some(loaded) => loaded,

@@ -4,6 +4,7 @@ use sampan_netlink::{Namespace, route};
 use serde_json::json;
 use tokio::net::TcpStream;
 
+use super::super::redirects::RESTART_GRACE;
 use super::*;
 
 #[test]
@@ -52,6 +53,12 @@ async fn is_refused() -> bool {
     TcpStream::connect((LOCALHOST, 80)).await.is_err()
 }
 
+fn end_grace(relays: &Relays) {
+    for seen in relays.redirects.lock().last_used.values_mut() {
+        *seen -= RESTART_GRACE;
+    }
+}
+
 async fn share_a_port_with_the_host() {
     let mut links = route::Connection::open().unwrap();
     let loopback = links.link("lo").unwrap().index;
@@ -70,6 +77,10 @@ async fn share_a_port_with_the_host() {
     assert!(!relays.sync(&wanted).await.unwrap());
     assert!(!is_relayed_to(&earlier).await);
     drop(earlier);
+    // The program may only be restarting.
+    assert!(!relays.sync(&wanted).await.unwrap());
+    assert!(is_refused().await);
+    end_grace(&relays);
     assert!(relays.sync(&wanted).await.unwrap());
     assert!(is_relayed_to(&service).await);
 
@@ -77,6 +88,7 @@ async fn share_a_port_with_the_host() {
     assert!(is_relayed_to(&later).await);
     assert!(!is_relayed_to(&later).await);
     drop(later);
+    end_grace(&relays);
     assert!(relays.sync(&wanted).await.unwrap());
     assert!(is_relayed_to(&service).await);
 

@@ -5,6 +5,7 @@
 
 mod wrapper;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sampan_util::disk;
@@ -189,7 +190,7 @@ fn wrap_plain_kubectl(
         return Ok(());
     };
 
-    if !is_wrapper(&public)? && is_as_installed(&public)? {
+    if !is_wrapper(&public)? && is_as_installed(&public, Path::new(ARGUMENTS_FILE))? {
         let private = private_path(tool, &public);
         manifest.files.push(private.clone());
         manifest.write()?;
@@ -207,14 +208,17 @@ fn wrap_plain_kubectl(
     manifest.write()
 }
 
-/// Whether the owner has not replaced a program since the last installation, which stored its options after its files.
-fn is_as_installed(program: &Path) -> Result<bool, Error> {
-    let modified = |path: &Path| -> Result<_, disk::Error> {
-        let file = disk::entry(path)?.filter(std::fs::Metadata::is_file);
-        Ok(file.and_then(|file| file.modified().ok()))
+/// Whether the owner has not replaced a program since the last installation, which stored `options` after its files.
+///
+/// A download can have its server's older date. A file that another user owns is not ours, whatever its date.
+fn is_as_installed(program: &Path, options: &Path) -> Result<bool, Error> {
+    let file = |path| disk::entry(path).map(|entry| entry.filter(std::fs::Metadata::is_file));
+    let (Some(program), Some(options)) = (file(program)?, file(options)?) else {
+        return Ok(false);
     };
-    let times = modified(program)?.zip(modified(Path::new(ARGUMENTS_FILE))?);
-    Ok(times.is_some_and(|(program, options)| program <= options))
+    let times = program.modified().ok().zip(options.modified().ok());
+    let is_older = times.is_some_and(|(program, options)| program <= options);
+    Ok(is_older && program.uid() == options.uid())
 }
 
 fn private_path(tool: Tool, public: &Path) -> PathBuf {
@@ -250,4 +254,35 @@ fn write_marked(path: &Path, mode: u32, text: &str, manifest: &mut Manifest) -> 
         return Ok(());
     }
     files::write(path, mode, text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_program_that_is_newer_or_another_users_is_the_owners() {
+        let directory = std::env::temp_dir().join(format!("sampan-tools-{}", std::process::id()));
+        let create = |name: &str, seconds: u64, user: u32| {
+            let path = directory.join(name);
+            files::write(&path, files::PUBLIC, &b""[..]).unwrap();
+            let date = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            let file = std::fs::File::open(&path).unwrap();
+            file.set_modified(date).unwrap();
+            std::os::unix::fs::chown(&path, Some(user), None).unwrap();
+            path
+        };
+
+        let options = create("arguments", 20, 0);
+        for (seconds, user, expected) in [(10, 0, true), (30, 0, false), (10, 1000, false)] {
+            let program = create("kubectl", seconds, user);
+            let found = is_as_installed(&program, &options).unwrap();
+            assert_eq!(found, expected, "{seconds} {user}");
+        }
+        std::fs::remove_dir_all(directory).unwrap();
+    }
 }

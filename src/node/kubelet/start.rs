@@ -500,14 +500,7 @@ impl StartSequence {
             rest.starts_with("log").then_some(())?;
             count.parse::<u32>().ok()
         });
-        let lists = [
-            &self.status.init_container_statuses,
-            &self.status.container_statuses,
-        ];
-        let mut rows = lists.into_iter().flatten().flatten();
-        let reported = rows
-            .find(|row| row.name == container.name)
-            .map_or(0, |row| row.restart_count.unsigned_abs());
+        let reported = crate::status::min_restart_count(&self.status, &container.name);
         runs.max().map_or(0, |last| last + 1).max(reported)
     }
 

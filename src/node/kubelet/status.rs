@@ -20,7 +20,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{HostIP, PodIP, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-pub(crate) use containers::next_change;
+pub(crate) use containers::{min_restart_count, next_change};
 pub use crash_loop::CrashLoopDelay;
 pub use ended::{TerminationCounts, TerminationKey};
 pub use patch::status_patch;

@@ -92,6 +92,7 @@ mod tests {
             let rows = world.previous.container_statuses.iter().flatten();
             assert!(rows.clone().all(|row| row.restart_count == 1
                 && row.last_state.iter().any(|last| last.terminated.is_some())));
+            assert_eq!(crate::status::min_restart_count(&world.previous, "i"), 1);
             world
                 .runtime
                 .instances

@@ -321,6 +321,30 @@ impl ContainerStatusBuilder<'_, '_> {
     }
 }
 
+/// The lowest restart count that the next run of a container may have, given its reported status.
+///
+/// A new sandbox removes the runs of init containers with their logs, so only the status still knows of them.
+pub(crate) fn min_restart_count(status: &PodStatus, name: &str) -> u32 {
+    let is_named = |row: &&ContainerStatus| row.name == name;
+    let Some(row) = status
+        .init_container_statuses
+        .iter()
+        .flatten()
+        .find(is_named)
+    else {
+        let row = status.container_statuses.iter().flatten().find(is_named);
+        return row.map_or(0, |row| row.restart_count.unsigned_abs());
+    };
+
+    // With these reasons, the count includes the next run already.
+    let is_counted = |end: &ContainerStateTerminated| {
+        matches!(end.reason.as_deref(), Some(RESTARTING_ALL | STATUS_UNKNOWN))
+    };
+    let has_run = terminated(row.state.as_ref()).is_some()
+        || terminated(row.last_state.as_ref()).is_some_and(|end| !is_counted(end));
+    row.restart_count.unsigned_abs() + u32::from(has_run)
+}
+
 /// The run is about to be removed; the status is all that will be left of it.
 fn restarting(run: &ContainerRun, row: &mut ContainerStatus) {
     let mut last = terminated(row.state.as_ref())

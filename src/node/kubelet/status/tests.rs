@@ -267,3 +267,27 @@ fn a_pod_stays_initialized_while_its_sidecar_and_its_container_crash() {
     world.now = at(91);
     assert_eq!(condition(&status(&world), "Initialized")["status"], "True");
 }
+
+#[test]
+fn an_init_container_counts_its_run_in_a_new_sandbox() {
+    let init =
+        json!([{"name": "i"}, {"name": "side", "restartPolicy": "Always"}, {"name": "late"}]);
+    let mut world = World::new(json!({"initContainers": init, "containers": [{"name": "a"}]}))
+        .with_sandbox()
+        .run("i", Exited, 0)
+        .run("side", Exited, 1)
+        .run("side", Exited, 1);
+    // The sidecar waits out a back-off, so its run is only its last state.
+    let key = crash_key(&pod::init_containers(&world.pod)[1]);
+    world.crashes.advance(&key, at(90), at(90));
+    world.now = at(95);
+    world.runtime.sandboxes[0].ready = false;
+
+    // The counts hold however often the status is rendered after the runs were removed.
+    for _ in 0..3 {
+        world.previous = world.plan().status;
+        world.runtime.instances.clear();
+        let count = |name| super::min_restart_count(&world.previous, name);
+        assert_eq!(["i", "side", "late", "a"].map(count), [1, 2, 0, 0]);
+    }
+}

@@ -24,8 +24,8 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 pub use containers::{
-    ContainerChanges, SandboxNeed, changes, crash_key, ephemeral_needs_start, in_crash_backoff,
-    needs_start, sandbox_need,
+    ContainerChanges, SandboxNeed, awaits_restart, changes, crash_key, ephemeral_needs_start,
+    in_crash_backoff, needs_start, sandbox_need,
 };
 pub use resize::{Resize, ResizePending, is_resizing, resize_of};
 pub use stop::{MINIMUM_GRACE, Stop, termination_grace};

@@ -150,7 +150,7 @@ fn plan_new_sandbox(observed: &Observed<'_>, need: SandboxNeed, changes: &mut Co
             .or(spec.restart_policy.as_deref());
         let has_succeeded = runtime
             .latest(&c.name)
-            .is_some_and(ContainerRun::has_succeeded);
+            .is_some_and(|run| run.has_succeeded() && !awaits_restart(observed, run));
         policy != Some("OnFailure") || !has_succeeded
     });
     let names = spec.containers.iter().map(|c| c.name.as_str());
@@ -158,6 +158,13 @@ fn plan_new_sandbox(observed: &Observed<'_>, need: SandboxNeed, changes: &mut Co
         return;
     }
     changes.create_sandbox = Some(need);
+}
+
+/// Whether a run was killed for a restart that can still happen. A Pod that never restarts gets no second sandbox.
+pub fn awaits_restart(observed: &Observed<'_>, run: &ContainerRun) -> bool {
+    let never = pod::spec(observed.pod).restart_policy.as_deref() == Some("Never");
+    observed.killed_for_restart.contains(&run.id)
+        && (!never || observed.runtime.sandbox().is_some())
 }
 
 /// Whether a regular container that does not run has to be started.
@@ -169,7 +176,7 @@ pub fn needs_start(observed: &Observed<'_>, container: &Container) -> bool {
         RunState::Running => false,
         RunState::Created | RunState::Unknown => true,
         RunState::Exited => {
-            observed.killed_for_restart.contains(&latest.id)
+            awaits_restart(observed, latest)
                 || pod::restarts_after(container, pod::spec(observed.pod), latest.exit_code)
         }
     }

@@ -495,3 +495,19 @@ fn a_deletion_shortens_the_grace_period_of_an_eviction() {
     });
     assert_eq!(world.actions(), "kill a in 5s");
 }
+
+#[test]
+fn a_sandbox_that_dies_before_a_restart_is_replaced_or_ends_the_pod() {
+    for (policy, exit_code, actions, phase) in [
+        ("OnFailure", 0, "create sandbox 1", "Running"),
+        ("Never", 0, "release", "Succeeded"),
+        ("Never", 137, "release", "Failed"),
+    ] {
+        let spec = json!({"restartPolicy": policy, "containers": [{"name": "a"}]});
+        let mut world = World::new(spec).with_sandbox().run("a", Exited, exit_code);
+        world.killed_for_restart.insert("a-0".into());
+        world.runtime.sandboxes[0].ready = false;
+        assert_eq!(world.actions(), actions, "{policy}");
+        assert_eq!(world.plan().status.phase.as_deref(), Some(phase));
+    }
+}

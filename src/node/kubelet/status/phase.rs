@@ -1,7 +1,7 @@
 //! The phase of a pod, from the states of its containers. Upstream counterpart: `getPhase`.
 
-use crate::plan::Observed;
 use crate::plan::restart_all::RESTARTING_ALL;
+use crate::plan::{Observed, awaits_restart};
 use crate::pod;
 use k8s_openapi::api::core::v1::{Container, ContainerState, ContainerStatus, PodStatus};
 
@@ -108,7 +108,7 @@ fn tally(observed: &Observed<'_>, status: &PodStatus) -> Tally {
 /// Whether the container's last exit was a kill for a restart, which says nothing about its result.
 fn is_being_replaced(observed: &Observed<'_>, container: &Container) -> bool {
     let last = observed.runtime.exits(&container.name).next();
-    last.is_some_and(|run| observed.killed_for_restart.contains(&run.id))
+    last.is_some_and(|run| awaits_restart(observed, run))
 }
 
 fn find<'a>(rows: &'a [ContainerStatus], container: &Container) -> Option<&'a ContainerStatus> {

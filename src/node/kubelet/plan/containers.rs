@@ -443,8 +443,8 @@ impl InitWalk<'_, '_> {
             return;
         }
         if let Some((action, _)) = kill_running(self.observed, container, run, "Init container") {
+            // Actions run in parallel, so the start is planned only once this run has exited.
             push_kill(self.observed, self.changes, action);
-            self.changes.start_init.push(container.name.clone());
             return;
         }
         let probes = self.observed.probes.get(&run.id);

@@ -511,3 +511,14 @@ fn a_sandbox_that_dies_before_a_restart_is_replaced_or_ends_the_pod() {
         assert_eq!(world.plan().status.phase.as_deref(), Some(phase));
     }
 }
+
+#[test]
+fn a_sidecar_starts_again_only_after_its_kill() {
+    let mut world = with_sidecars();
+    let sidecars = world.pod.spec.as_mut().unwrap().init_containers.as_mut();
+    sidecars.unwrap()[1].image = Some("x:2".into());
+    assert_eq!(world.actions(), "kill second in 30s");
+
+    world.runtime.instances[1].state = Exited;
+    assert_eq!(world.actions(), "start second");
+}

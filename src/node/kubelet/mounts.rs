@@ -2,6 +2,8 @@
 
 pub mod image;
 mod nested;
+#[cfg(test)]
+mod tests;
 
 use crate::dirs::PodDirs;
 use crate::docker::disks;

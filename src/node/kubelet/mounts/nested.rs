@@ -3,6 +3,7 @@
 //! Those volumes are read-only, so runc cannot create them. Upstream counterpart: `MakeNestedMountpoints`, which creates
 //! only directories.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Volume;
@@ -24,7 +25,7 @@ pub(super) fn create_mount_points(inputs: &MountInputs<'_>, mounts: &[Mount]) ->
         if let Some((outer, relative)) = enclosing(mount, mounts)
             && let Some(root) = roots
                 .iter()
-                .find(|root| **root == Path::new(&outer.host_path))
+                .find(|root| is_same_directory(root, outer.host_path.as_ref()))
         {
             // The runtime makes a directory of a source that is missing.
             let source = std::fs::metadata(&mount.host_path);
@@ -33,6 +34,12 @@ pub(super) fn create_mount_points(inputs: &MountInputs<'_>, mounts: &[Mount]) ->
         }
     }
     Ok(())
+}
+
+/// Compares by inode, since `subPath: .` binds a whole volume at another path.
+fn is_same_directory(left: &Path, right: &Path) -> bool {
+    let inode = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino()));
+    matches!((inode(left), inode(right)), (Ok(left), Ok(right)) if left == right)
 }
 
 fn holds_our_files(volume: &Volume) -> bool {

@@ -1,0 +1,68 @@
+#![allow(clippy::unwrap_used)]
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::fixture::pod_of;
+use crate::volumes::payload::File;
+use crate::volumes::{self, MountedVolume, atomic};
+
+/// A Pod's directory with the ConfigMap volume `map`, which holds the item `sub/a`, and the emptyDir `empty`.
+struct PodOnDisk(PodDirs);
+
+impl PodOnDisk {
+    fn new() -> Self {
+        let name = format!("sampan-mounts-{}", rand::random::<u64>());
+        let root = std::env::temp_dir().canonicalize().unwrap().join(name);
+        for volume in ["map", "empty"] {
+            fs::create_dir_all(root.join(volume)).unwrap();
+        }
+        let payload = [("sub/a".to_owned(), File::new(b"1".to_vec(), 0o644))].into();
+        atomic::write(&root.join("map"), &payload, |_| Ok(())).unwrap();
+        let logs = PathBuf::new();
+        Self(PodDirs { root, logs })
+    }
+
+    /// Prepares the start of a container with these `volumeMounts`, and returns the source of the first.
+    fn start(&self, mounts: Value) -> PathBuf {
+        let pod = pod_of(json!({
+            "containers": [{"name": "c", "volumeMounts": mounts}],
+            "volumes": [{"name": "map", "configMap": {"name": "map"}}, {"name": "empty", "emptyDir": {}}]}));
+        let volumes = ["map", "empty"].map(|name| {
+            let volume = MountedVolume {
+                path: self.0.root.join(name),
+                ..MountedVolume::default()
+            };
+            (name.to_owned(), volume)
+        });
+        let mounts = prepare(&MountInputs {
+            pod: &pod,
+            container: &pod::spec(&pod).containers[0],
+            dirs: &self.0,
+            volumes: &volumes.into(),
+            environment: &Environment::default(),
+            pod_ips: &[],
+            cluster_domain: "",
+            declared: &image::DeclaredVolumes::default(),
+            warn: &drop,
+        });
+        PathBuf::from(&mounts.unwrap()[0].host_path)
+    }
+}
+
+impl Drop for PodOnDisk {
+    fn drop(&mut self) {
+        if volumes::release(&self.0).is_ok() {
+            let _gone = fs::remove_dir_all(&self.0.root);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sub_path_of_the_whole_volume_gets_its_mount_points() {
+    let pod = PodOnDisk::new();
+    let source = pod.start(json!([
+        {"name": "map", "mountPath": "/app", "subPath": "."}, {"name": "empty", "mountPath": "/app/cache"}]));
+    assert!(source.join("cache").is_dir());
+}

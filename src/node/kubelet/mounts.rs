@@ -12,7 +12,7 @@ use crate::expand::expand_strict;
 use crate::host_devices;
 use crate::hosts;
 use crate::pod;
-use crate::volumes::{MountedVolumes, subpath, tree};
+use crate::volumes::{MountedVolumes, atomic, subpath, tree};
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
 use sampan_cri::runtime::v1::{ContainerConfig, Device, Mount, MountPropagation};
 use std::fs;
@@ -124,7 +124,11 @@ fn volume_mount(
             "volume {name} has volumeMode Block, but is specified in volumeMounts"
         ));
     }
-    let sub = sub_path(mount, inputs.environment)?;
+    let mut sub = sub_path(mount, inputs.environment)?;
+    let mut sources = pod::spec(inputs.pod).volumes.iter().flatten();
+    if sources.any(|source| source.name == *name && nested::holds_our_files(source)) {
+        sub = atomic::item_path(&volume.path, &sub);
+    }
     let propagation = match mount.mount_propagation.as_deref() {
         Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
         Some("Bidirectional") => MountPropagation::PropagationBidirectional,

@@ -42,7 +42,7 @@ fn is_same_directory(left: &Path, right: &Path) -> bool {
     matches!((inode(left), inode(right)), (Ok(left), Ok(right)) if left == right)
 }
 
-fn holds_our_files(volume: &Volume) -> bool {
+pub(super) fn holds_our_files(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
         || volume.projected.is_some()

@@ -66,3 +66,17 @@ fn a_sub_path_of_the_whole_volume_gets_its_mount_points() {
         {"name": "map", "mountPath": "/app", "subPath": "."}, {"name": "empty", "mountPath": "/app/cache"}]));
     assert!(source.join("cache").is_dir());
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_sub_path_shows_the_items_of_a_directory_that_holds_a_mount_point() {
+    for nested in ["/app/sub", "/app/sub/cache"] {
+        let pod = PodOnDisk::new();
+        let mounts = json!([{"name": "map", "mountPath": "/part", "subPath": "sub"},
+            {"name": "map", "mountPath": "/app"}, {"name": "empty", "mountPath": nested}]);
+        for _start in 0..2 {
+            let source = pod.start(mounts.clone());
+            assert_eq!(fs::read_to_string(source.join("a")).unwrap(), "1");
+        }
+    }
+}

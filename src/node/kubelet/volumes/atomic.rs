@@ -146,6 +146,19 @@ pub fn create_mount_point(target: &Path, relative: &Path, is_file: bool) -> Resu
     Ok(())
 }
 
+/// The path to bind for a `subPath`: the item itself, if there is one.
+///
+/// A visible directory with a mount point in it holds only relative links, which lead nowhere from a bind of it.
+pub fn item_path(target: &Path, sub: &str) -> String {
+    let item = format!("{DATA}/{sub}");
+    let is_below_top = Path::new(sub).file_name().is_some();
+    if is_below_top && target.join(&item).is_dir() {
+        item
+    } else {
+        sub.to_owned()
+    }
+}
+
 fn remove_link(path: &Path) -> Result<(), Error> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

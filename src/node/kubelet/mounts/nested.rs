@@ -11,7 +11,7 @@ use sampan_cri::runtime::v1::Mount;
 
 use super::MountInputs;
 use crate::pod;
-use crate::volumes::{Error, atomic};
+use crate::volumes::{Error, atomic, resolve};
 
 /// Creates each such mount point of a container's `mounts`. Blocking.
 pub(super) fn create_mount_points(inputs: &MountInputs<'_>, mounts: &[Mount]) -> Result<(), Error> {
@@ -30,7 +30,12 @@ pub(super) fn create_mount_points(inputs: &MountInputs<'_>, mounts: &[Mount]) ->
             // The runtime makes a directory of a source that is missing.
             let source = std::fs::metadata(&mount.host_path);
             let is_file = source.is_ok_and(|source| !source.is_dir());
-            atomic::create_mount_point(root, &relative, is_file)?;
+            atomic::create_mount_point(
+                root,
+                &relative,
+                is_file,
+                resolve::fs_group(inputs.pod).gid,
+            )?;
         }
     }
     Ok(())

@@ -1,5 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
+use std::os::unix::fs::MetadataExt;
+
 use serde_json::{Value, json};
 
 use super::*;
@@ -25,7 +27,7 @@ impl PodOnDisk {
 
     /// Prepares the start of a container with these `volumeMounts`, and returns the source of the first.
     fn start(&self, mounts: Value) -> PathBuf {
-        let pod = pod_of(json!({
+        let pod = pod_of(json!({"securityContext": {"fsGroup": 2000},
             "containers": [{"name": "c", "volumeMounts": mounts}],
             "volumes": [{"name": "map", "configMap": {"name": "map"}}, {"name": "empty", "emptyDir": {}}]}));
         let volumes = ["map", "empty"].map(|name| {
@@ -79,4 +81,14 @@ fn a_sub_path_shows_the_items_of_a_directory_that_holds_a_mount_point() {
             assert_eq!(fs::read_to_string(source.join("a")).unwrap(), "1");
         }
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_directories_above_a_mount_point_get_the_fs_group() {
+    let pod = PodOnDisk::new();
+    let source = pod.start(json!([
+        {"name": "map", "mountPath": "/app"}, {"name": "empty", "mountPath": "/app/below/cache"}]));
+    let below = fs::metadata(source.join("below")).unwrap();
+    assert_eq!((below.gid(), below.mode() & 0o2050), (2000, 0o2050));
 }

@@ -123,7 +123,13 @@ fn link_names(directory: &Path, data: &Path) -> Result<(), Error> {
 }
 
 /// Creates a mount point at `relative`, outside the timestamped directory: removing that would detach the mount.
-pub fn create_mount_point(target: &Path, relative: &Path, is_file: bool) -> Result<(), Error> {
+/// What it creates belongs to `group`, like the items.
+pub fn create_mount_point(
+    target: &Path,
+    relative: &Path,
+    is_file: bool,
+    group: Option<u32>,
+) -> Result<(), Error> {
     let point = target.join(relative);
     let mut path = target.to_owned();
     for name in relative {
@@ -142,6 +148,7 @@ pub fn create_mount_point(target: &Path, relative: &Path, is_file: bool) -> Resu
         };
         created.map_err(Error::file("cannot create the mount point", &path))?;
         link_names(target, Path::new(DATA))?;
+        super::owner::set(&path, group, true)?;
     }
     Ok(())
 }
@@ -216,7 +223,7 @@ mod tests {
         put(&dir, &[("sub/a", "1"), ("sub/old", "1")]);
         let points = [("conf.d", false), ("sub/deep/more", false), ("key", true)];
         for (point, is_file) in points {
-            create_mount_point(&dir, point.as_ref(), is_file).unwrap();
+            create_mount_point(&dir, point.as_ref(), is_file, None).unwrap();
         }
         assert_eq!(fs::read_to_string(dir.join("sub/old")).unwrap(), "1");
 

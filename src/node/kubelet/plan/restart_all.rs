@@ -88,7 +88,7 @@ mod tests {
         ] {
             assert_eq!(world.actions(), wanted);
             world.previous = world.plan().status;
-            assert_eq!(world.previous.phase.as_deref(), Some("Pending"));
+            assert_eq!(world.previous.phase.as_deref(), Some("Running"));
             let rows = world.previous.container_statuses.iter().flatten();
             assert!(rows.clone().all(|row| row.restart_count == 1
                 && row.last_state.iter().any(|last| last.terminated.is_some())));

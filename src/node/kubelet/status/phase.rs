@@ -25,6 +25,8 @@ enum ContainerPhase {
         code: i32,
         is_current: bool,
     },
+    /// Removed by `RestartAllContainers`, and not started again yet.
+    Restarting,
     Waiting,
     Unknown,
 }
@@ -138,11 +140,11 @@ fn seen(row: Option<&ContainerStatus>) -> ContainerPhase {
         return ContainerPhase::Unknown;
     }
     // How a run ended before all containers were restarted decides nothing.
-    let last = row.last_state.as_ref().filter(|last| {
-        last.terminated
-            .as_ref()
-            .is_none_or(|end| end.reason.as_deref() != Some(RESTARTING_ALL))
-    });
+    let last = row.last_state.as_ref();
+    let end = last.and_then(|last| last.terminated.as_ref());
+    if end.is_some_and(|end| end.reason.as_deref() == Some(RESTARTING_ALL)) {
+        return ContainerPhase::Restarting;
+    }
     match ended(last) {
         Some(code) => ContainerPhase::Ended {
             code,
@@ -158,6 +160,7 @@ impl Tally {
             ContainerPhase::Ended { code, .. } => {
                 self.failed_init += u32::from(code != 0 && !restarts(code));
             }
+            ContainerPhase::Restarting => {}
             _ => self.pending_init += 1,
         }
     }
@@ -169,7 +172,7 @@ impl Tally {
                 self.pending_sidecars += u32::from(!started);
                 self.running += 1;
             }
-            ContainerPhase::Ended { .. } => {}
+            ContainerPhase::Ended { .. } | ContainerPhase::Restarting => {}
             ContainerPhase::Waiting => {
                 self.pending_sidecars += 1;
                 self.waiting += 1;
@@ -189,6 +192,7 @@ impl Tally {
                 self.stopped_for_good += u32::from(!restarts(code));
                 self.succeeded += u32::from(is_current && code == 0);
             }
+            ContainerPhase::Restarting => self.stopped += 1,
             ContainerPhase::Waiting => self.waiting += 1,
             ContainerPhase::Unknown => self.unknown += 1,
         }

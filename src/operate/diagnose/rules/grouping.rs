@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::url::ROUTE_KINDS;
 use super::{apps, certificates, host_data, node, pod, routes, scheduling, service};
 use crate::json::{Json, selects};
-use crate::kind::{Kind, Subject, WORKLOADS};
+use crate::kind::{Kind, Subject, WORKLOADS, check_name};
 use crate::problems::{DISK_CHECK, MOUNTS_CHECK, Problem, ProblemList, Severity, check_key};
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Layer, ROLLOUT_SECONDS};
@@ -115,6 +115,8 @@ pub(super) fn maker(kind: Kind, object: &Value) -> Option<Subject> {
         (Kind::Job, "CronJob") => (Kind::CronJob, name),
         _ => return None,
     };
+    // The API does not validate the name of an owner, and causes and commands repeat it.
+    let name = check_name(name).ok()?;
     Some(Subject::named(kind, object.namespace(), name))
 }
 

@@ -208,6 +208,19 @@ async fn the_next_step_has_the_kubeconfig_of_the_machine_that_shows_it() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_name_of_an_owner_forges_no_line() {
+    let owner = json!({"kind": "DaemonSet", "name": "a\n  next: reboot", "controller": true});
+    let world = World::healthy()
+        .pod(crashed())
+        .pod(json!({"metadata": {"ownerReferences": [owner]}}));
+    let problems = world.overview(true).await.list.problems;
+    assert!(!problems.is_empty());
+    for problem in problems {
+        assert!(!problem.cause.contains('\n'), "{}", problem.cause);
+    }
+}
+
 /// The problem of a crashing Deployment that runs `db:2`, has these labels, and has an update with this message.
 async fn after_update(labels: Value, message: &str) -> crate::problems::Problem {
     let about = json!({"kind": "Deployment", "name": "db"});

@@ -1,7 +1,8 @@
 //! What a container's log says about its trouble, checked against the cluster's objects.
 
-use sampan_message::command;
+use sampan_message::{Untrusted, command};
 use sampan_reasons::checks::UPSTREAM_DNS;
+use sampan_types::app::project_of;
 use sampan_types::keys;
 use serde_json::Value;
 
@@ -349,6 +350,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
         user: &str,
         id: Option<i64>,
     ) -> Option<String> {
+        project_of(self.pod)?;
         let service = self.pod["metadata"]["labels"][keys::COMPOSE_SERVICE].as_str()?;
         let source = match volume["persistentVolumeClaim"]["claimName"].as_str() {
             Some(claim) => self
@@ -357,6 +359,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
                 .annotation(keys::COMPOSE_SOURCE)?,
             None => volume["hostPath"]["path"].as_str()?,
         };
+        let source = Untrusted::new(source);
         let mut statuses = self.pod.list("status.containerStatuses").iter();
         let status = statuses.find(|status| status["name"] == self.container["name"]);
         let id = id.or_else(|| status?.at("user.linux.uid").as_i64());

@@ -335,9 +335,17 @@ async fn a_bare_name_selects_only_its_own_problems() {
 async fn a_compose_service_is_told_of_its_directory() {
     let volume = json!({"name": "files", "persistentVolumeClaim": {"claimName": "data-59ce22"}});
     let claim = json!({"metadata": {"annotations": {"compose.sampan.io/source": "/srv/git/data"}}, "status": {"phase": "Bound"}});
-    crashed("mkdir /data/db: Permission denied")
-        .pod(json!({"metadata": {"labels": {"compose.sampan.io/service": "git"}}, "spec": {"volumes": [volume]}}))
-        .with(Kind::PersistentVolumeClaim, "data-59ce22", claim)
-        .expect("pod/web", Layer::Container, "user 1000 cannot write to /srv/git/data")
-        .await;
+    for (project, words) in [
+        ("shop", "user 1000 cannot write to /srv/git/data"),
+        // A copy in another namespace gets no command for the original's directory.
+        ("git", "is not accessible to user 1000"),
+    ] {
+        let labels =
+            json!({"compose.sampan.io/service": "git", "compose.sampan.io/project": project});
+        crashed("mkdir /data/db: Permission denied")
+            .pod(json!({"metadata": {"labels": labels}, "spec": {"volumes": [volume]}}))
+            .with(Kind::PersistentVolumeClaim, "data-59ce22", claim.clone())
+            .expect("pod/web", Layer::Container, words)
+            .await;
+    }
 }

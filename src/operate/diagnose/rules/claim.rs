@@ -1,6 +1,6 @@
 //! PersistentVolumeClaims, and the Pods that wait for them.
 
-use sampan_message::command;
+use sampan_message::{Untrusted, command};
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use serde_json::{Value, json};
 
@@ -122,6 +122,7 @@ fn lost(reader: &Reader<'_>, claim: &Value) -> Outcome {
     } else if volume.is_empty() || reader.get(Kind::PersistentVolume, "", volume)?.is_some() {
         return Ok(None);
     } else {
+        let volume = Untrusted::new(volume);
         let cause = format!("Claim {name} names the volume {volume}, which does not exist");
         storage(claim, cause)
     };
@@ -348,8 +349,9 @@ pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
     for (name, is_ephemeral) in claim_names(pod) {
         let Some(claim) = reader.get(CLAIM, pod.namespace(), &name)? else {
             let cause = format!(
-                "Pod {} waits for the claim {name}, which does not exist{}",
+                "Pod {} waits for the claim {}, which does not exist{}",
                 pod.name(),
+                Untrusted::new(&name),
                 reader.elsewhere(CLAIM, pod.namespace(), &name)
             );
             let finding = Finding::new(

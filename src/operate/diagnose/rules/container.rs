@@ -1,6 +1,6 @@
 //! The containers of a Pod, init containers first: image, configuration, exits and probes.
 
-use sampan_message::{Command, command};
+use sampan_message::{Command, Untrusted, command};
 use sampan_reasons::kubelet::{
     EXEC_TIMED_OUT, PROBE_STATUS, PULL_FAILED, Probe, USING_CACHED_IMAGE,
 };
@@ -355,8 +355,8 @@ impl<'a> Container<'a> {
         if probe.has("httpGet") {
             // A query or a command may hold a password.
             let path = match probe.text("httpGet.path").split_once('?') {
-                Some((path, query)) => format!("{path}?{}", private(query)),
-                None => probe.text("httpGet.path").to_owned(),
+                Some((path, query)) => format!("{}?{}", Untrusted::new(path), private(query)),
+                None => Untrusted::new(probe.text("httpGet.path")).to_string(),
             };
             format!("GET {path} on port {}", port("httpGet"))
         } else if probe.has("tcpSocket") {
@@ -386,7 +386,8 @@ pub(super) fn image(reader: &Reader<'_>, pod: &Value) -> Outcome {
         _ => (known.map_or(message, |(_, why)| why), true),
     };
     let missing = is_pull.then(|| missing_pull_secret(reader, pod)).flatten();
-    let finding = match missing {
+    let image = Untrusted::new(image);
+    let finding = match missing.map(Untrusted::new) {
         Some(secret) => Finding::new(
             Layer::Config,
             format!(

@@ -1,6 +1,6 @@
 //! A Pod, from its claims to its containers.
 
-use sampan_message::{Command, command};
+use sampan_message::{Command, Untrusted, command};
 use sampan_reasons::kubelet::{
     CERTIFICATE_PENDING, Eviction, HOST_PATH_TYPE, KEY_MISSING, MOUNT_FAILED, OBJECT_MISSING,
     PATH_MISSING, Probe, RUNTIME_LACKS, TOKEN_FAILED, TRUST_BUNDLE_MISSING,
@@ -289,6 +289,7 @@ fn missing_volume_source(reader: &Reader<'_>, pod: &Value) -> Outcome {
                 }
             }
         };
+        let name = Untrusted::new(name);
         let cause = format!("{kind} {name}, which Pod {} mounts, {problem}", pod.name());
         let next = command!(
             "kubectl get {} -n {}",

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 use sampan_api::Quantity;
 use sampan_api::node_features::NodeFeatures;
-use sampan_message::{Command, command};
+use sampan_message::{Command, Untrusted, command};
 use sampan_reasons::scheduling::{Rejection, Unschedulable};
 use sampan_scheduler::{home::MISPLACED_CONDITION, plugins::tolerates};
 use serde::Deserialize as _;
@@ -114,6 +114,7 @@ pub(super) fn not_processed(reader: &Reader<'_>, pod: &Value) -> Outcome {
         .age(pod, "metadata.creationTimestamp")
         .unwrap_or_default();
     let finding = if !["", "default-scheduler"].contains(&scheduler) {
+        let scheduler = Untrusted::new(scheduler);
         let cause =
             format!("Pod {name} asks for the scheduler {scheduler}, which has not looked at it");
         Finding::about(Layer::Scheduler, cause, Kind::Pod, pod)

@@ -213,3 +213,23 @@ async fn a_container_that_ended_with_its_machine_is_no_cause() {
             .await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_odd_reference_looks_like_no_command_of_ours() {
+    let odd = "`reboot`";
+    for spec in [
+        json!({"volumes": [{"name": "a", "persistentVolumeClaim": {"claimName": odd}}]}),
+        json!({"volumes": [{"name": "a", "configMap": {"name": odd}}]}),
+        json!({"containers": [{"name": "main", "image": odd}]}),
+    ] {
+        let reason = match spec.get("volumes") {
+            Some(_) => "ContainerCreating",
+            None => "InvalidImageName",
+        };
+        let world = creating(World::healthy())
+            .container(json!({"state": {"waiting": {"reason": reason}}}))
+            .pod(json!({"spec": spec}));
+        let cause = world.why("pod/web").await.finding.cause;
+        assert!(cause.contains("'reboot'"), "{cause}");
+    }
+}

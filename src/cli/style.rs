@@ -16,9 +16,7 @@ static IS_ON: AtomicBool = AtomicBool::new(false);
 
 /// Makes next steps work as this command was typed. `given` are the arguments of its innermost subcommand.
 pub(crate) fn begin(command: &str, given: &ArgMatches) {
-    let is_json =
-        |id: &&str| matches!(given.try_get_one::<String>(id), Ok(Some(format)) if format == "json");
-    if !COMMANDS.contains(&command) || ["output", "format"].iter().any(is_json) {
+    if !COMMANDS.contains(&command) || prints_json(given) {
         return;
     }
     IS_ON.store(true, Ordering::Relaxed);
@@ -26,6 +24,12 @@ pub(crate) fn begin(command: &str, given: &ArgMatches) {
         style.uses_sudo = std::env::var_os("SUDO_USER").is_some_and(|user| !user.is_empty());
         style.wraps_kubectl = true;
     });
+}
+
+fn prints_json(given: &ArgMatches) -> bool {
+    let is_json =
+        |id: &&str| matches!(given.try_get_one::<String>(id), Ok(Some(format)) if format == "json");
+    crate::format::is_json(given) || ["output", "format"].iter().any(is_json)
 }
 
 /// Makes each `sampan compose` in a message repeat a flag.
@@ -42,4 +46,26 @@ pub(crate) fn add_titles(titles: &VolumeTitles) {
 /// If the titles cannot be read, messages keep the names of the claims, which every command takes too.
 pub(crate) async fn load_titles(operator: &Operator) {
     add_titles(&operator.volume_titles().await.unwrap_or_default());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_way_to_ask_for_json_is_known() -> Result<(), clap::Error> {
+        for (line, expected) in [
+            ("sampan replaced", false),
+            ("sampan replaced -o json", true),
+            ("sampan backup list -o json", true),
+            ("sampan volume list -o json", true),
+            ("sampan app list -o wide", false),
+            ("sampan compose ps --format json", true),
+        ] {
+            let matches = crate::command().try_get_matches_from(line.split(' '))?;
+            let (_, given) = crate::innermost(&matches);
+            assert_eq!(prints_json(given), expected, "{line}");
+        }
+        Ok(())
+    }
 }

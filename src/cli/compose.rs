@@ -35,6 +35,7 @@ use crate::{cluster_access, connection, print, style, tools};
 pub(crate) use self::flags::{cli, log_arguments};
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    repeat_project_flags(matches);
     let Ok((action, arguments)) = Action::of(matches) else {
         let name = matches.subcommand_name().unwrap_or_default();
         anyhow::bail!(
@@ -42,7 +43,6 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             flags::advice_for(name)
         );
     };
-    repeat_project_flags(matches);
     let mut invocation = Invocation {
         action,
         arguments,

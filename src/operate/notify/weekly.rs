@@ -100,8 +100,8 @@ async fn check_if_due(
 fn message(results: &[CheckedImage], now: Timestamp) -> Option<Problem> {
     let apps = |is_meant: fn(&CheckedImage) -> bool| {
         let meant = results.iter().filter(|result| is_meant(result));
-        let titles = BTreeSet::from_iter(meant.filter_map(|result| result.app.rsplit('/').next()));
-        let named = Vec::from_iter(titles.iter().copied().take(MAX_NAMES)).join(", ");
+        let titles = BTreeSet::from_iter(meant.map(|result| title(result, results)));
+        let named = Vec::from_iter(titles.iter().map(String::as_str).take(MAX_NAMES)).join(", ");
         match titles.len() {
             0 => None,
             1..=MAX_NAMES => Some(named),
@@ -121,6 +121,20 @@ fn message(results: &[CheckedImage], now: Timestamp) -> Option<Problem> {
         let next = "sudo sampan app updates";
         Problem::new(key, Severity::Warning, Layer::Image, text, next)
     })
+}
+
+/// The name of a result's app, with its namespace if another one has an app of that name.
+fn title(result: &CheckedImage, all: &[CheckedImage]) -> String {
+    fn name(result: &CheckedImage) -> &str {
+        result.app.rsplit('/').next().unwrap_or_default()
+    }
+
+    let is_namesake =
+        |other: &CheckedImage| other.namespace != result.namespace && name(other) == name(result);
+    if all.iter().any(is_namesake) {
+        return format!("{} (namespace {})", name(result), result.namespace);
+    }
+    name(result).to_owned()
 }
 
 #[cfg(test)]
@@ -198,5 +212,12 @@ mod tests {
                 .as_deref(),
             Some("newer images for notes, web; could not check photos")
         );
+
+        results.push(CheckedImage {
+            namespace: "guest".to_owned(),
+            ..result("quiet", CheckStatus::Failed)
+        });
+        let cause = message(&results, now).map(|message| message.cause);
+        assert!(cause.is_some_and(|cause| cause.ends_with("photos, quiet (namespace guest)")));
     }
 }

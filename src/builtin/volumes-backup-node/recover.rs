@@ -103,7 +103,7 @@ impl TaskRun<'_> {
         position: DirectoryPosition,
     ) -> anyhow::Result<Outcome> {
         let way_out = format!(
-            "the directory is older than its last snapshot, which cannot be restored yet. To go on with the directory, run `kubectl annotate pv {} {RECOVER}-`",
+            "the directory is older than its last snapshot, which cannot be restored yet. To go on with the directory, run `sudo sampan kubectl annotate pv {} {RECOVER}-`",
             volume.name
         );
         let (restic, snapshot) = match self.superseding(&volume, &position).await {

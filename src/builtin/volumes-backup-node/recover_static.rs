@@ -33,7 +33,7 @@ impl TaskRun<'_> {
         nested: Vec<PathBuf>,
     ) -> anyhow::Result<Outcome> {
         let choices = format!(
-            "To use the repository's data, run `sampan volume restore {} -n {}`; to go on with the directory as it is, run `kubectl annotate pv {} {RECOVER}-`",
+            "To use the repository's data, run `sudo sampan volume restore {} -n {}`; to go on with the directory as it is, run `sudo sampan kubectl annotate pv {} {RECOVER}-`",
             volume.claim.name, volume.claim.namespace, volume.name
         );
         let failure = |error: anyhow::Error| {

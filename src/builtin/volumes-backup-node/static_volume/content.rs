@@ -212,16 +212,16 @@ fn advice_for_vanished(volume: &Volume) -> String {
         let directory = shell_word(&volume.path.to_string_lossy());
         (
             directory,
-            format!("sampan app remove {namespace} -n {namespace}"),
+            format!("sudo sampan app remove {namespace} -n {namespace}"),
         )
     } else {
         (
             name.clone(),
-            format!("kubectl delete pvc {name} -n {namespace}"),
+            format!("sudo sampan kubectl delete pvc {name} -n {namespace}"),
         )
     };
     format!(
-        "it has vanished; `sampan volume restore {restored} -n {namespace}` brings it back, and `{removal}` ends its backups"
+        "it has vanished; `sudo sampan volume restore {restored} -n {namespace}` brings it back, and `{removal}` ends its backups"
     )
 }
 
@@ -229,7 +229,7 @@ fn advice_for_vanished(volume: &Volume) -> String {
 pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
     anyhow::ensure!(
         !volume.awaits_recovery(),
-        "it waits to be restored; `sampan volume restore {} -n {}` does that",
+        "it waits to be restored; `sudo sampan volume restore {} -n {}` does that",
         volume.claim.name,
         volume.claim.namespace
     );

@@ -7,6 +7,7 @@ mod ha;
 mod history;
 mod node;
 mod options;
+mod projects;
 mod updates;
 mod volumes;
 

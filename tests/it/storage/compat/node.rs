@@ -13,7 +13,7 @@ const KUBECONFIG: &str = "/run/kubeconfig";
 const RARE_BACKUPS: &str = "--etcd-snapshot-schedule-cron=0 0 29 2 *";
 
 pub(super) fn unpack(machine: &Machine, archive: &str, directory: &str) {
-    machine.shell(&format!("mkdir {directory}"));
+    machine.shell(&format!("mkdir -p {directory}"));
     let mut tar = machine.command("tar");
     run(tar.args(["-C", directory, "-xzf"]).arg(frozen(archive)));
 }
@@ -37,6 +37,10 @@ pub(super) fn kubectl(machine: &Machine, arguments: &str) -> Command {
 pub(super) fn start(machine: &Machine, image: &Path) -> Ended {
     let target = format!("{}/agent/images/web.tar", machine.data_dir);
     run(machine.command("install").arg("-D").arg(image).arg(target));
+    start_server(machine)
+}
+
+pub(super) fn start_server(machine: &Machine) -> Ended {
     let server = format!("server --node-name=a --write-kubeconfig={KUBECONFIG} {ANY_DISK}");
     Ended(sampan(machine, &server).arg(RARE_BACKUPS).spawn().unwrap())
 }

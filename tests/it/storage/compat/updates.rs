@@ -19,9 +19,13 @@ const SNAPSHOTS: [&str; 3] = ["b1460d9c", "c83dce6d", "5bb9d286"];
 pub(super) fn turn_back_clock(machine: &Machine, time: &str) -> Clock {
     let clock = Clock::new();
     clock.set_offset(Timestamp::now().duration_until(time.parse().unwrap()));
+    use_clock(machine, &clock);
+    clock
+}
+
+pub(super) fn use_clock(machine: &Machine, clock: &Clock) {
     let library = clock.library();
     machine.shell(&format!("echo {} >/etc/ld.so.preload", library.display()));
-    clock
 }
 
 /// Compares the image's version and the words of the note.

@@ -50,8 +50,18 @@ impl Terminal {
     }
 }
 
+/// A phase for the owner. Nodes of every release report a transfer as a verb and the claim's `NAMESPACE/NAME`, and know no titles.
+fn phase_text(phase: &str) -> String {
+    match phase.split_once(' ') {
+        Some((verb @ ("uploading" | "downloading"), key)) if key.contains('/') => {
+            format!("{verb} {}", Title::of_key(key))
+        }
+        _ => phase.to_owned(),
+    }
+}
+
 fn bar(Progress { phase, done, total }: &Progress) -> String {
-    let phase = phase.clone();
+    let phase = phase_text(phase);
     if *total == 0 {
         return phase;
     }
@@ -73,7 +83,7 @@ impl Console for Terminal {
         let line = if is_terminal {
             bar(progress)
         } else {
-            progress.phase.clone()
+            phase_text(&progress.phase)
         }
         .replace(is_unprintable, " ");
         if std::mem::replace(&mut *self.shown.lock(), line.clone()) == line {
@@ -132,6 +142,24 @@ impl Console for Terminal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_transfer_names_its_volume_by_the_title() {
+        Title::of("transfer", "data-e79412").register("./data");
+        for (phase, expected) in [
+            (
+                "uploading transfer/data-e79412",
+                "uploading ./data (transfer)",
+            ),
+            (
+                "downloading other/data-e79412",
+                "downloading other/data-e79412",
+            ),
+            ("stopping Pods", "stopping Pods"),
+        ] {
+            assert_eq!(phase_text(phase), expected);
+        }
+    }
 
     #[test]
     fn a_bar_never_overflows() {

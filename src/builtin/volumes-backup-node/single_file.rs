@@ -1,4 +1,6 @@
 //! A volume that is a single file. Its copies are directories with that one file, which is encrypted in the repository.
+//!
+//! In format 1, the snapshot has the tag `single-file` and holds `data/file.age`. Another format needs another name for that file.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -89,5 +91,29 @@ impl FileKey {
         output.sync_all()?;
         fs::remove_file(source)?;
         Ok(disk::sync_parent(&target)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use sampan_data_dir::Scratch;
+
+    use super::*;
+
+    #[test]
+    fn a_snapshot_of_format_1_opens_only_with_its_key() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-file-format").unwrap();
+        fs::create_dir(scratch.path.join("data")).unwrap();
+        let frozen = include_bytes!("single_file/format-1.age");
+        fs::write(scratch.path.join("data/file.age"), frozen).unwrap();
+
+        let other_key = FileKey("another".into());
+        other_key.decrypt(&scratch.path).unwrap_err();
+
+        let key = FileKey("test-only-key".into());
+        key.decrypt(&scratch.path).unwrap();
+        let content = fs::read(scratch.path.join("data/file")).unwrap();
+        assert_eq!(content, b"100 records\n");
     }
 }

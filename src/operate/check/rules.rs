@@ -10,6 +10,7 @@ use sampan_netlink::nft::Family;
 use sampan_network::overlay::VXLAN_PORT;
 use sampan_network::overlay::probe::PathFault;
 use sampan_reasons::checks;
+use sampan_reasons::status::AWAITS_APPROVAL;
 
 use super::Severity::{self, Error, Warning};
 use super::disks::FillingDisk;
@@ -25,7 +26,7 @@ static CHECKS: &[(&str, Rule)] = &[
     ("process", process),
     ("clock", |facts| Some(all(Error, late_clock(&facts.clock)))),
     ("cluster membership", |facts| {
-        Some(all(Error, &facts.waiting))
+        Some(all(Error, facts.waiting.as_deref().map(why_not_joined)))
     }),
     ("server", server),
     ("link", super::link::suggestion),
@@ -75,6 +76,18 @@ pub(super) fn evaluate(facts: &Facts) -> Report {
         report.findings.extend(findings.into_iter().map(finding));
     }
     report
+}
+
+/// What keeps this node from joining. The agent's own words for an approval assume a kubectl that has a kubeconfig.
+fn why_not_joined(reported: &str) -> String {
+    let Some([request, _]) = AWAITS_APPROVAL.find(reported) else {
+        return reported.to_owned();
+    };
+    let request = sampan_util::text::shell_word(request);
+    format!(
+        "the certificate signing request {request} awaits approval: on the server, \
+         run `sudo sampan kubectl certificate approve {request}`"
+    )
 }
 
 fn all(

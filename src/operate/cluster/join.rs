@@ -61,7 +61,7 @@ pub enum JoinError {
     NoToken,
     #[error(
         "the server {server} does not accept the token: it is wrong, expired, deleted or revoked. Get another on the \
-         server, with `sampan token create`"
+         server, with `sudo sampan token create`"
     )]
     TokenRefused { server: String },
     #[error(transparent)]

@@ -18,8 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Responds with 404 to a node that may renew its expired certificate, and with 401 to one that may not.
 const RETURN_PROBE: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests/sampan-check";
 
-const JOIN_AGAIN: &str =
-    "To join again, run `sampan token create` on a server, and here: sampan install --token=TOKEN";
+const JOIN_AGAIN: &str = "To join again, run `sudo sampan token create` on a server, and here: sudo sampan install --token=TOKEN";
 const PORTAL: &str = "A captive portal or a proxy may intercept the connection: sign in to this network with a browser, or check the SIM card's credit";
 
 /// Why an agent cannot use a server that accepts TCP connections. The text follows the server's URL.
@@ -34,7 +33,7 @@ pub enum AccessError {
     )]
     Expired(Timestamp),
     #[error(
-        "finds this node's certificate out of date, and lets the agent renew it. If this lasts, see `kubectl get csr` on a server, and compare `date` on both"
+        "finds this node's certificate out of date, and lets the agent renew it. If this lasts, see `sudo sampan kubectl get csr` on a server, and compare `date` on both"
     )]
     Returning,
     #[error(
@@ -51,7 +50,7 @@ pub enum AccessError {
         "accepts connections but does not respond. {PORTAL}. Otherwise the server or the link is overloaded"
     )]
     Timeout,
-    #[error("cannot serve this node: {0}; run `sampan check` there")]
+    #[error("cannot serve this node: {0}; run `sudo sampan check` there")]
     Failing(Error),
     #[error("was not tried: {0}")]
     Identity(#[from] IdentityError),

@@ -522,3 +522,19 @@ fn a_sidecar_starts_again_only_after_its_kill() {
     world.runtime.instances[1].state = Exited;
     assert_eq!(world.actions(), "start second");
 }
+
+#[test]
+fn a_kill_for_a_restart_is_never_reported_as_the_final_state() {
+    for (policy, exit_code) in [("OnFailure", 0), ("Never", 0), ("Never", 137)] {
+        let spec = json!({"restartPolicy": policy, "containers": [{"name": "a"}]});
+        let mut world = World::new(spec).with_sandbox().run("a", Exited, exit_code);
+        world.killed_for_restart.insert("a-0".into());
+        assert_eq!(world.actions(), "start a", "{policy}");
+
+        let status = serde_json::to_value(world.plan().status).unwrap();
+        let container = &status["containerStatuses"][0];
+        assert!(container["state"]["waiting"].is_object(), "{status}");
+        assert_eq!(container["lastState"]["terminated"]["exitCode"], exit_code);
+        assert_eq!(status["phase"], "Running", "{policy}");
+    }
+}

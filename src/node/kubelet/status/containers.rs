@@ -4,7 +4,9 @@
 use super::{ERR_IMAGE_PULL, PULL_ERROR_SHOWN, wire_time};
 use crate::backoff::go_duration;
 use crate::plan::restart_all::{self, RESTARTING_ALL};
-use crate::plan::{Observed, crash_key, ephemeral_needs_start, in_crash_backoff, needs_start};
+use crate::plan::{
+    Observed, awaits_restart, crash_key, ephemeral_needs_start, in_crash_backoff, needs_start,
+};
 use crate::pod::{self, ContainerKind};
 use crate::state::{ContainerRun, RunState};
 use jiff::{SignedDuration, Timestamp};
@@ -81,8 +83,27 @@ impl ContainerStatusBuilder<'_, '_> {
             Some(run) if restart_all::trigger(self.observed).is_some() => restarting(run, &mut row),
             _ => self.explain_waiting(&mut row),
         }
+        self.hide_exit_before_restart(&mut row);
         self.set_readiness(&mut row);
         row
+    }
+
+    /// Shows a run that was killed for a restart as the last state, if its exit would otherwise count as final.
+    ///
+    /// The API refuses every later status of a container that was reported as terminated and that its policy does not restart.
+    fn hide_exit_before_restart(&self, row: &mut ContainerStatus) {
+        let Some(run) = self.observed.runtime.latest(&self.container.name) else {
+            return;
+        };
+        let spec = pod::spec(self.observed.pod);
+        let looks_final = terminated(row.state.as_ref())
+            .is_some_and(|end| !pod::restarts_after(self.container, spec, end.exit_code));
+        let will_restart = self.kind == ContainerKind::Regular
+            && !self.observed.is_stopping()
+            && awaits_restart(self.observed, run);
+        if looks_final && will_restart {
+            row.last_state = row.state.replace(self.waiting_default());
+        }
     }
 
     fn waiting_default(&self) -> ContainerState {

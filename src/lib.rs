@@ -51,7 +51,7 @@
 //! | `control-plane/apiserver` | 3 | HTTP front, filters, the generic registry, admission, watch cache, discovery, subresources |
 //! | `control-plane/controllers` | 4 | the controllers of kube-controller-manager, one file each |
 //! | `control-plane/scheduler` | 4 | filters, scores, preemption and binding |
-//! | `node/cri` | 1 | generated CRI and containerd protocol code, the connection to the runtime |
+//! | `node/cri` | 1 | generated CRI and containerd protocol code, the connection to the runtime, the identity of an image |
 //! | `node/kubelet` | 4 | Pods, their volumes, devices, probes and images; the node's status |
 //! | `node/network` | 4 | the pod network: CNI plugin, addresses, overlay, NetworkPolicy |
 //! | `node/proxy` | 4 | Services as nftables rules |

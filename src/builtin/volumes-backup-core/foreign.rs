@@ -12,8 +12,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::nodes::{self, annotation, is_ready};
 use sampan_client::{ObjectKey, Resource as _, pod};
-use sampan_kubelet::dirs::PodDirs;
-use sampan_kubelet::runtime::pause;
+use sampan_cri::image::PAUSE_IMAGE;
 use sampan_scheduler::selector::NodeTerm;
 use sampan_types::keys::VOLUME_NODE;
 use sampan_volumes::local_storage::{PROVISIONED_BY, is_ours};
@@ -28,7 +27,7 @@ pub const RETAIN: &str = "Retain";
 const ORIGINAL_SUFFIX: &str = "-original";
 const MAX_NAME_CHARS: usize = 253;
 /// The name of the reader's volume.
-const READER_VOLUME: &str = "source";
+pub const READER_VOLUME: &str = "source";
 
 /// Why a PersistentVolume cannot be converted. Each message follows the volume's name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -151,7 +150,7 @@ impl Reader {
         }});
         // The container only sleeps: the node itself reads the files.
         let container = json!({
-            "name": "pause", "image": pause::NAME, "imagePullPolicy": "Never",
+            "name": "pause", "image": PAUSE_IMAGE, "imagePullPolicy": "Never",
             "volumeMounts": [{"name": READER_VOLUME, "mountPath": "/source", "readOnly": true}],
             "securityContext": {
                 "runAsNonRoot": true, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]},
@@ -187,15 +186,6 @@ pub fn has_mounted(reader: &Pod) -> bool {
             .and_then(|waiting| waiting.reason.as_deref());
         state.running.is_some() || reason == Some("ErrImageNeverPull")
     })
-}
-
-/// Where the kubelet mounts the reader's volume, for each type that needs a mount.
-pub fn mount_points(reader: &PodDirs, name: &str) -> [PathBuf; 3] {
-    [
-        reader.volume("kubernetes.io~csi", name).join("mount"),
-        reader.volume("kubernetes.io~nfs", READER_VOLUME),
-        reader.volume("kubernetes.io~local-device", READER_VOLUME),
-    ]
 }
 
 /// The path of a `hostPath` or `local` volume.

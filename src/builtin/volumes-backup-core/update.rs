@@ -30,7 +30,7 @@ use crate::schedule::Frequency;
 use crate::snapshot::Snapshot;
 use record::UpdateKind;
 
-pub use sampan_kubelet::updates::ContainerImage;
+pub use sampan_cri::image::ContainerImage;
 
 /// Ends the hexadecimal ID of an undo. Version 0.5 knows the snapshots of an undo only by that.
 const UNDO_SUFFIX: &str = "00000000";

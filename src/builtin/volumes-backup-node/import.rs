@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::pod;
-use sampan_kubelet::dirs::Dirs;
+use sampan_kubelet::dirs::{Dirs, PodDirs};
 use sampan_kubelet::volumes::mount::is_mount_point;
 use sampan_volumes_backup_core::task::{Destination, Outcome};
 use sampan_volumes_backup_core::{Volume, foreign};
@@ -38,11 +38,20 @@ impl TaskRun<'_> {
         );
 
         let directories = Dirs::new(&self.worker.settings.agent_dir()).of(&reader);
-        for path in foreign::mount_points(&directories, &name) {
+        for path in mount_points(&directories, &name) {
             if is_mount_point(&path)? {
                 return Ok(path);
             }
         }
         foreign::host_path(&source.object).context("the volume is not mounted")
     }
+}
+
+/// Where the kubelet mounts the reader's volume, for each type that needs a mount.
+fn mount_points(reader: &PodDirs, name: &str) -> [PathBuf; 3] {
+    [
+        reader.volume("kubernetes.io~csi", name).join("mount"),
+        reader.volume("kubernetes.io~nfs", foreign::READER_VOLUME),
+        reader.volume("kubernetes.io~local-device", foreign::READER_VOLUME),
+    ]
 }

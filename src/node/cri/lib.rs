@@ -15,6 +15,7 @@ mod clients;
 mod connect;
 mod content;
 mod error;
+pub mod image;
 pub mod import;
 pub mod metrics;
 mod views;

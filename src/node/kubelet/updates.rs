@@ -1,20 +1,16 @@
 //! Reports which image is about to run on a Pod's claims, so that volume backups can take a snapshot before an update.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Container, Pod};
-use serde::{Deserialize, Serialize};
+pub use sampan_cri::image::{ContainerImage, RunKind};
 
 use crate::context::Context;
 use crate::pod::{self, ContainerKind};
 use crate::state::PodRuntime;
 use crate::volumes::MountedVolumes;
-
-/// Longer than any valid image reference, with its tag and digest.
-const MAX_REFERENCE_BYTES: usize = 600;
 
 /// The container starts when the future ends. After an error, the kubelet asks again later.
 pub type UpdateHook =
@@ -25,76 +21,6 @@ pub type UpdateHook =
 pub struct DeferredStart {
     pub reason: &'static str,
     pub message: String,
-}
-
-/// One version of an image. What is unknown is empty.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ContainerImage {
-    /// As the Pod spells it.
-    pub name: String,
-    /// The runtime's ID, which differs between architectures.
-    pub id: String,
-    /// The digest in its registry. An import has none.
-    pub digest: String,
-}
-
-impl ContainerImage {
-    /// What a manifest says of an image.
-    pub fn named(name: &str) -> Self {
-        // The API accepts any text, although no runtime would start it.
-        let name = &sampan_util::text::bounded(name, MAX_REFERENCE_BYTES);
-        Self {
-            name: name.to_owned(),
-            id: String::new(),
-            digest: name.split_once('@').unwrap_or_default().1.to_owned(),
-        }
-    }
-
-    pub fn is_same(&self, other: &Self) -> bool {
-        if !self.digest.is_empty() && self.digest == other.digest {
-            return true;
-        }
-        if self.id.is_empty() || other.id.is_empty() {
-            return self.name == other.name;
-        }
-        self.id == other.id
-    }
-
-    /// The name with the digest, which a moved tag does not change.
-    pub fn pinned(&self) -> String {
-        if self.digest.is_empty() || self.name.contains('@') {
-            return self.name.clone();
-        }
-        format!("{}@{}", self.name, self.digest)
-    }
-
-    /// Whether both are versions of one program.
-    pub fn shares_repository(&self, other: &Self) -> bool {
-        use sampan_cri::import::reference::repository;
-        repository(&self.name) == repository(&other.name)
-    }
-}
-
-/// Such as `notes:latest (1a2b3c4d)`.
-impl fmt::Display for ContainerImage {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(self.name.split('@').next().unwrap_or_default())?;
-        match self.digest.split_once(':').or(self.id.split_once(':')) {
-            Some((_, hex)) => write!(out, " ({hex:.8})"),
-            None => Ok(()),
-        }
-    }
-}
-
-/// Which run of a container uses an image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RunKind {
-    /// Its first in this Pod.
-    First,
-    Restart,
-    /// One that began before this kubelet did.
-    Adopted,
 }
 
 /// A container's image, and the data that it can change: also through the other containers of its Pod.

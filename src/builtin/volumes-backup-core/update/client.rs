@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use sampan_api::json::Json as _;
-use sampan_kubelet::updates::RunKind;
+use sampan_cri::image::RunKind;
 use sampan_types::app::{App, AppKind, workload_of};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

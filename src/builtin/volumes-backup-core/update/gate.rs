@@ -1,6 +1,6 @@
 //! Compares an image that is about to start with the record of a volume. Pure, and it reads no clock.
 
-use sampan_kubelet::updates::RunKind;
+use sampan_cri::image::RunKind;
 
 use super::ContainerImage;
 use super::client::ClientStart;

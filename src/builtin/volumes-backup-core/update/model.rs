@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use sampan_kubelet::updates::RunKind;
+use sampan_cri::image::RunKind;
 use serde_json::{Value, json};
 
 use super::ContainerImage;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::json::Json as _;
-use sampan_kubelet::updates::RunKind;
+use sampan_cri::image::RunKind;
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::keys;
 use serde_json::Value;

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use sampan_kubelet::updates::RunKind::{self, Adopted, First, Restart};
+use sampan_cri::image::RunKind::{self, Adopted, First, Restart};
 use sampan_util::disk;
 use serde_json::json;
 

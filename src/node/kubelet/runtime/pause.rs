@@ -12,7 +12,7 @@ use sampan_cri::import::{self, Bundle, Importer, oci};
 
 /// The image name, unless `--pause-image` is set. It is under `localhost` so that a runtime that
 /// lacks the image cannot pull a third party's.
-pub const NAME: &str = "localhost/sampan/pause:1";
+pub const NAME: &str = sampan_cri::image::PAUSE_IMAGE;
 /// A second name of the same image, which existing workloads may use.
 const ALIAS: &str = "sampan.io/pause:1";
 

@@ -12,6 +12,7 @@ mod heartbeat;
 mod hold;
 mod import;
 mod namespace;
+pub mod operation;
 mod pod_security;
 mod project_files;
 mod protect;

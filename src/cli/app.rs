@@ -12,7 +12,9 @@ use sampan_client::Client;
 use sampan_compose::commands::{ClusterAccess, Session, StartOptions};
 use sampan_message::{Title, command};
 use sampan_types::app::AppKind;
-use sampan_volumes_backup_commands::{AppContents, MoveRequest, Operator, RestoreRequest};
+use sampan_volumes_backup_commands::{
+    self as data, Admin, AppContents, MoveRequest, RestoreRequest,
+};
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_node::relative_path;
 use sampan_volumes_backup_repository::restic::Restic;
@@ -167,13 +169,13 @@ pub(crate) fn restore_arguments() -> [Arg; 6] {
 }
 
 pub(crate) async fn restore_request(
-    operator: &Operator,
+    admin: &Admin,
     matches: &ArgMatches,
     app: &AppContents,
 ) -> anyhow::Result<RestoreRequest> {
     let mut part = None;
     if let Some(text) = matches.get_one::<String>(volume::PATH) {
-        let titles = operator.volume_titles().await?;
+        let titles = admin.cluster.volume_titles().await?;
         let (claim, path) = titles.locate(app, text, &volume::claims::working_dir())?;
         let path = Some(path.to_string_lossy()).filter(|path| !path.is_empty());
         part = Some((claim, path.as_deref().map(relative_path).transpose()?));
@@ -204,14 +206,14 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let text = |id: &str| matches.get_one::<String>(id).map_or("", String::as_str);
     connection::block_on(async {
         let transport = connection::admin(&settings, "app")?;
-        let operator = Operator::new(
+        let admin = Admin::new(
             Client::new(Arc::new(transport.clone())),
             settings.clone(),
             terminal.clone(),
         );
         if action == Action::Remove {
             let removal = remove::Removal {
-                operator: &operator,
+                admin: &admin,
                 settings: &settings,
                 matches,
             };
@@ -221,19 +223,19 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
                 lines.iter().for_each(print::say);
                 Ok(())
             };
-            return volume::run_or_abandon(&operator, &terminal, Box::pin(work)).await;
+            return volume::run_or_abandon(&admin, &terminal, Box::pin(work)).await;
         }
 
-        let apps = operator.apps(text(NAMESPACE)).await?;
-        style::load_titles(&operator).await;
+        let apps = admin.cluster.apps(text(NAMESPACE)).await?;
+        style::load_titles(&admin).await;
         let mut invocation = Invocation {
             matches,
-            operator: &operator,
+            admin: &admin,
             terminal: &terminal,
             project: None,
         };
         if action == Action::List {
-            let rows = list::rows(&operator, transport, text(NAMESPACE), &apps).await?;
+            let rows = list::rows(&admin, transport, text(NAMESPACE), &apps).await?;
             let lines = match text(OUTPUT) {
                 "wide" => list::wide_table(&rows),
                 _ => list::table(&rows),
@@ -268,7 +270,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         invocation.project = project.as_ref();
         volume::run_or_abandon(
-            project.as_ref().map_or(&operator, Session::operator),
+            project.as_ref().map_or(&admin, Session::admin),
             &terminal,
             Box::pin(invocation.run(action, &app)),
         )
@@ -278,7 +280,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 
 struct Invocation<'a> {
     matches: &'a ArgMatches,
-    operator: &'a Operator,
+    admin: &'a Admin,
     terminal: &'a Terminal,
     project: Option<&'a Session>,
 }
@@ -296,16 +298,25 @@ impl Invocation<'_> {
                 };
                 match self.project {
                     Some(session) => session.start_services(None, &options).await?,
-                    None => self.operator.restart_app(app).await?,
+                    None => data::restart_app(&self.admin.cluster, &self.admin.dialog, app).await?,
                 }
                 self.say(vec![format!("Restarted {}.", app.title)]);
             }
             Action::Snapshots => self.show_snapshots(
                 app,
-                self.operator.listed_by(Restic::list_with_updates).await?,
+                self.admin
+                    .cluster
+                    .listed_by(Restic::list_with_updates)
+                    .await?,
             ),
             Action::Backup => {
-                let (captured, errors) = self.operator.back_up_app(app).await?;
+                let (captured, errors) = data::back_up_app(
+                    &self.admin.cluster,
+                    &self.admin.tasks,
+                    &self.admin.dialog,
+                    app,
+                )
+                .await?;
                 self.show_snapshots(
                     app,
                     captured
@@ -317,17 +328,15 @@ impl Invocation<'_> {
                 anyhow::ensure!(errors.is_empty(), errors.join("\n"));
             }
             Action::Restore => {
-                let request = restore_request(self.operator, self.matches, app).await?;
+                let request = restore_request(self.admin, self.matches, app).await?;
                 self.say(match self.project {
                     Some(session) => session.restore(None, &request).await?,
-                    None => self.operator.restore_app(app, &request).await?,
+                    None => data::restore_app(self.admin, app, &request).await?,
                 });
             }
-            Action::Move => self.say(
-                self.operator
-                    .move_app(app, &move_request(self.matches)?)
-                    .await?,
-            ),
+            Action::Move => {
+                self.say(data::move_app(self.admin, app, &move_request(self.matches)?).await?)
+            }
             Action::Undo => {
                 let request = undo::request_for_app(
                     self.matches,
@@ -336,7 +345,7 @@ impl Invocation<'_> {
                 )?;
                 match self.project {
                     Some(session) => self.say(session.undo(None, request).await?),
-                    None => undo::execute(self.operator, self.terminal, &request).await?,
+                    None => undo::execute(self.admin, self.terminal, &request).await?,
                 }
             }
         }

@@ -218,7 +218,7 @@ impl Invocation<'_> {
                     Action::Up | Action::Down | Action::Undo | Action::Restore
                 );
                 if names_volumes {
-                    style::load_titles(session.operator()).await;
+                    style::load_titles(session.admin()).await;
                 }
                 Box::pin(self.run_in(&session, project)).await
             };
@@ -277,7 +277,7 @@ impl Invocation<'_> {
             Action::Restore => {
                 let app = session.app().await?;
                 let request =
-                    crate::app::restore_request(session.operator(), self.arguments, &app).await?;
+                    crate::app::restore_request(session.admin(), self.arguments, &app).await?;
                 return Ok(session.restore(project, &request).await?);
             }
             Action::List => return list::lines(self.arguments, self.is_json()).await,

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::ArgMatches;
 use sampan_message::Style;
-use sampan_volumes_backup_commands::Operator;
+use sampan_volumes_backup_commands::Admin;
 use sampan_volumes_backup_core::plan::titles::VolumeTitles;
 
 /// The subcommands about apps and their data. Others, such as `server`, store their messages for any reader.
@@ -44,8 +44,8 @@ pub(crate) fn add_titles(titles: &VolumeTitles) {
 }
 
 /// If the titles cannot be read, messages keep the names of the claims, which every command takes too.
-pub(crate) async fn load_titles(operator: &Operator) {
-    add_titles(&operator.volume_titles().await.unwrap_or_default());
+pub(crate) async fn load_titles(admin: &Admin) {
+    add_titles(&admin.cluster.volume_titles().await.unwrap_or_default());
 }
 
 #[cfg(test)]

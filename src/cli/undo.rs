@@ -9,7 +9,7 @@ use sampan_diagnose::Subject;
 use sampan_diagnose::kind::{Kind, SubjectError, check_name};
 use sampan_message::{Title, command};
 use sampan_types::app::AppKind;
-use sampan_volumes_backup_commands::{AppContents, Operator, UndoRequest};
+use sampan_volumes_backup_commands::{self as data, Admin, AppContents, UndoRequest};
 use sampan_volumes_backup_core::plan::titles::TitleMatch;
 use sampan_volumes_backup_core::update::undo::{UndoSubject, UpdateChoice};
 
@@ -169,11 +169,11 @@ pub(crate) fn choice(matches: &ArgMatches) -> UpdateChoice {
 
 /// Replaces the titles of volumes with their claims.
 async fn resolve_titles(
-    operator: &Operator,
+    admin: &Admin,
     matches: &ArgMatches,
     request: &mut UndoRequest,
 ) -> anyhow::Result<()> {
-    let titles = operator.volume_titles().await?;
+    let titles = admin.cluster.volume_titles().await?;
     let working_dir = volume::claims::working_dir();
     let resolve = |text: &str, name: &mut String| {
         if let Some(TitleMatch::Exact(claim)) =
@@ -239,27 +239,22 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let terminal = Arc::new(Terminal::new(matches.get_flag(YES)));
     connection::block_on(async {
         let client = Client::new(Arc::new(connection::admin(&settings, "undo")?));
-        let operator = Operator::new(client, settings.clone(), terminal.clone());
-        resolve_titles(&operator, matches, &mut request).await?;
-        volume::run_or_abandon(
-            &operator,
-            &terminal,
-            execute(&operator, &terminal, &request),
-        )
-        .await
+        let admin = Admin::new(client, settings.clone(), terminal.clone());
+        resolve_titles(&admin, matches, &mut request).await?;
+        volume::run_or_abandon(&admin, &terminal, execute(&admin, &terminal, &request)).await
     })
 }
 
 pub(crate) async fn execute(
-    operator: &Operator,
+    admin: &Admin,
     terminal: &Terminal,
     request: &UndoRequest,
 ) -> anyhow::Result<()> {
-    while let Some(confirmed) = operator.confirm_undo(request).await? {
+    while let Some(confirmed) = data::confirm_undo(admin, request).await? {
         let summary = confirmed.summary.clone();
         let is_last = !confirmed.precedes_request;
-        let restored = operator.undo(request, confirmed).await?;
-        operator.back_up_undone(&restored).await;
+        let restored = data::undo(admin, request, confirmed).await?;
+        data::back_up_undone(&admin.cluster, &admin.tasks, &admin.dialog, &restored).await;
         terminal.clear();
         print::say(summary);
         if is_last {

@@ -15,7 +15,9 @@ use sampan_diagnose::kind::check_name;
 use sampan_message::{Title, command};
 use sampan_types::inventory::UnusedVolume;
 use sampan_volumes::{claim_name, local_storage};
-use sampan_volumes_backup_commands::{Console as _, Operator, RestoredVolume, Selection};
+use sampan_volumes_backup_commands::{
+    self as data, Admin, Console as _, RestoredVolume, Selection,
+};
 use sampan_volumes_backup_core::snapshot::CLUSTER;
 use sampan_volumes_backup_core::task::Extent;
 use sampan_volumes_backup_node::relative_path;
@@ -280,25 +282,25 @@ fn run_action(action: Action, matches: &ArgMatches) -> anyhow::Result<()> {
     ));
     connection::block_on(async {
         let client = Client::new(Arc::new(connection::admin(&settings, "volume")?));
-        let operator = Operator::new(client.clone(), settings.clone(), terminal.clone());
+        let admin = Admin::new(client.clone(), settings.clone(), terminal.clone());
         let texts = matches.try_get_many(CLAIM).unwrap_or_default();
         let texts = Vec::from_iter(texts.into_iter().flatten());
         let namespace = matches.try_get_one::<String>(NAMESPACE).unwrap_or_default();
         let invocation = Invocation {
-            claims: claims::resolve(&operator, &texts, namespace.map(String::as_str)).await?,
+            claims: claims::resolve(&admin, &texts, namespace.map(String::as_str)).await?,
             matches,
             settings: &settings,
             client,
-            operator: &operator,
+            admin: &admin,
             terminal: &terminal,
         };
-        run_or_abandon(&operator, &terminal, invocation.run(action)).await
+        run_or_abandon(&admin, &terminal, invocation.run(action)).await
     })
 }
 
 /// After a failure or Ctrl-C, lets the Pods start again if that is safe.
 pub(crate) async fn run_or_abandon(
-    operator: &Operator,
+    admin: &Admin,
     terminal: &Terminal,
     work: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
@@ -308,7 +310,7 @@ pub(crate) async fn run_or_abandon(
     };
     terminal.clear();
     if !matches!(result, Some(Ok(())))
-        && tokio::time::timeout(ABANDON_TIMEOUT, operator.abandon())
+        && tokio::time::timeout(ABANDON_TIMEOUT, admin.abandon())
             .await
             .is_err()
     {
@@ -324,14 +326,14 @@ struct Invocation<'a> {
     matches: &'a ArgMatches,
     settings: &'a Settings,
     client: Client,
-    operator: &'a Operator,
+    admin: &'a Admin,
     terminal: &'a Terminal,
 }
 
 impl Invocation<'_> {
     async fn run(&self, action: Action) -> anyhow::Result<()> {
         if matches!(action, Action::List | Action::Backup) && self.claims.is_empty() {
-            warn_of_uncovered(self.operator, self.text(NAMESPACE)).await?;
+            warn_of_uncovered(self.admin, self.text(NAMESPACE)).await?;
         }
         match action {
             Action::List => self.list().await,
@@ -396,7 +398,7 @@ impl Invocation<'_> {
     }
 
     async fn selected_unclaimed(&self) -> anyhow::Result<Vec<UnusedVolume>> {
-        let mut all = self.operator.unclaimed().await?;
+        let mut all = self.admin.cluster.unclaimed().await?;
         all.retain(|volume| self.selects(&volume.claim));
         Ok(all)
     }
@@ -427,7 +429,7 @@ impl Invocation<'_> {
 
     async fn list(&self) -> anyhow::Result<()> {
         self.note_unclaimed().await?;
-        let mut volumes = self.operator.volumes().await?;
+        let mut volumes = self.admin.cluster.volumes().await?;
         volumes.retain(|(volume, _)| self.selects(&volume.claim_name()));
         if volumes.is_empty() {
             print::warn(format_args!(
@@ -462,7 +464,7 @@ impl Invocation<'_> {
     async fn back_up(&self) -> anyhow::Result<()> {
         let mut claims = self.claims.clone();
         if let (true, Some(namespace)) = (claims.is_empty(), self.text(NAMESPACE)) {
-            let all = self.operator.volumes().await?.into_iter();
+            let all = self.admin.cluster.volumes().await?.into_iter();
             let wanted = all.filter(|(volume, frequency)| {
                 volume.claim.namespace == namespace
                     && *frequency != sampan_volumes_backup_core::schedule::Frequency::Never
@@ -474,9 +476,9 @@ impl Invocation<'_> {
             );
         }
         let (captured, mut errors) = if !claims.is_empty() && self.matches.get_flag(AS_NEWEST) {
-            self.operator.back_up_as_newest(&claims).await?
+            data::back_up_as_newest(&self.admin.cluster, &self.admin.tasks, &claims).await?
         } else {
-            self.operator.back_up(&claims).await?
+            data::back_up(&self.admin.cluster, &self.admin.tasks, &claims).await?
         };
         if claims.is_empty() {
             self.terminal.note("uploading the cluster's backup");
@@ -521,7 +523,11 @@ impl Invocation<'_> {
     }
 
     async fn snapshots(&self) -> anyhow::Result<()> {
-        let mut all = self.operator.listed_by(Restic::list_with_updates).await?;
+        let mut all = self
+            .admin
+            .cluster
+            .listed_by(Restic::list_with_updates)
+            .await?;
         all.retain(|one| one.host != CLUSTER);
         let (all, others): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|one| self.selects(&one.host));
@@ -546,17 +552,17 @@ impl Invocation<'_> {
             "nothing was changed: these claims are of several namespaces; restore each one's by itself"
         );
         let (placed, errors) = match (self.text(TO_CLAIM), &claims[..]) {
-            (None, _) => self.operator.restore(claims, &selection, node).await?,
+            (None, _) => data::restore(self.admin, claims, &selection, node, None).await?,
             (Some(new), [claim]) => (
                 vec![
-                    self.operator
-                        .restore_to(
-                            claim,
-                            &ObjectKey::new(&claim.namespace, new),
-                            &selection,
-                            node,
-                        )
-                        .await?,
+                    data::restore_to(
+                        self.admin,
+                        claim,
+                        &ObjectKey::new(&claim.namespace, new),
+                        &selection,
+                        node,
+                    )
+                    .await?,
                 ],
                 Vec::new(),
             ),
@@ -568,7 +574,13 @@ impl Invocation<'_> {
     }
 
     async fn trash(&self) -> anyhow::Result<()> {
-        let mut entries = self.operator.trash(&self.claims).await?;
+        let mut entries = data::trash(
+            &self.admin.cluster,
+            &self.admin.tasks,
+            &self.admin.dialog,
+            &self.claims,
+        )
+        .await?;
         entries.retain(|entry| self.selects(&entry.claim));
         if !self.matches.get_flag(EMPTY) {
             self.note_unclaimed().await?;
@@ -578,7 +590,13 @@ impl Invocation<'_> {
             report::trash_table(&entries),
         );
         if self.matches.get_flag(EMPTY) && !entries.is_empty() {
-            self.operator.empty_trash(&entries).await?;
+            data::empty_trash(
+                &self.admin.cluster.client,
+                &self.admin.tasks,
+                &self.admin.dialog,
+                &entries,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -587,10 +605,10 @@ impl Invocation<'_> {
         let (to, selection) = (self.text(TO).unwrap_or_default(), self.selection());
         let Some(from) = self.text(ALL_FROM) else {
             let claim = self.claim()?;
-            self.show_placed(&self.operator.relocate(claim, to, &selection).await?);
+            self.show_placed(&data::relocate(self.admin, claim, to, &selection, None).await?);
             return Ok(());
         };
-        let mut volumes = self.operator.volumes().await?;
+        let mut volumes = self.admin.cluster.volumes().await?;
         volumes.retain(|(volume, _)| volume.node == from && self.selects(&volume.claim_name()));
         anyhow::ensure!(!volumes.is_empty(), "node {from} has no local-path volumes");
         let (mut placed, mut result) = (Vec::<RestoredVolume>::new(), Ok(()));
@@ -598,14 +616,14 @@ impl Invocation<'_> {
             if placed.iter().any(|one| one.claim == volume.claim_name()) {
                 continue;
             }
-            match self.operator.relocate(&volume.claim, to, &selection).await {
+            match data::relocate(self.admin, &volume.claim, to, &selection, None).await {
                 Ok(more) => placed.extend(more),
                 Err(error) => {
                     self.terminal.note(&format!(
                         "sampan: cannot move {}: {error:#}",
                         Title::of_key(&volume.claim_name())
                     ));
-                    self.operator.abandon().await;
+                    self.admin.abandon().await;
                     result = Err(Reported.into());
                 }
             }
@@ -618,9 +636,9 @@ impl Invocation<'_> {
         let claim = self.claim()?;
         let placed = match (self.text(TO), self.matches.get_one(SIZE).copied()) {
             (Some(replicated::CLASS), size) => {
-                self.operator.convert_to_replicated(claim, size).await?
+                data::convert_to_replicated(self.admin, claim, size, data::Consent::Ask).await?
             }
-            (_, None) => self.operator.convert_to_local(claim).await?,
+            (_, None) => data::convert_to_local(self.admin, claim).await?,
             (_, Some(_)) => anyhow::bail!("a local-path volume has no fixed size; remove --{SIZE}"),
         };
         self.show_placed(&placed);
@@ -629,7 +647,16 @@ impl Invocation<'_> {
 
     async fn promote(&self) -> anyhow::Result<()> {
         let node = self.text(NODE).unwrap_or_default();
-        self.show_placed(&self.operator.promote(self.claim()?, node).await?);
+        self.show_placed(
+            &data::promote(
+                &self.admin.cluster,
+                &self.admin.tasks,
+                &self.admin.dialog,
+                self.claim()?,
+                node,
+            )
+            .await?,
+        );
         Ok(())
     }
 
@@ -648,18 +675,19 @@ pub(crate) async fn status(
     is_brief: bool,
 ) -> anyhow::Result<Vec<String>> {
     let config = Config::load(&client).await?;
-    let operator =
-        Operator::without_retries(client, settings.clone(), Arc::new(Terminal::new(false)));
-    let mut lines = report::status_lines(&config, &operator.volumes().await?, is_brief);
+    // A report must not wait for the API.
+    let dialog = data::Dialog::new(Arc::new(Terminal::new(false)));
+    let cluster = data::Cluster::new(client, settings.clone(), dialog);
+    let mut lines = report::status_lines(&config, &cluster.volumes().await?, is_brief);
     if config.policy().is_some() {
-        let uncovered = operator.uncovered().await?;
+        let uncovered = cluster.uncovered().await?;
         lines.extend(
             uncovered
                 .iter()
                 .map(|one| format!("backup: {}", one.description)),
         );
     }
-    let unclaimed = operator.unclaimed().await?.len();
+    let unclaimed = cluster.unclaimed().await?.len();
     if unclaimed > 0 {
         lines.push(format!(
             "unclaimed volume directories: {unclaimed}; see `{}`",
@@ -670,10 +698,10 @@ pub(crate) async fn status(
 }
 
 pub(crate) async fn warn_of_uncovered(
-    operator: &Operator,
+    admin: &Admin,
     namespace: Option<&str>,
 ) -> anyhow::Result<()> {
-    for one in operator.uncovered().await? {
+    for one in admin.cluster.uncovered().await? {
         if namespace.is_none_or(|namespace| namespace == one.namespace) {
             print::warn(format_args!("sampan: warning: {}", one.description));
         }

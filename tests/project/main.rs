@@ -11,4 +11,5 @@ mod manual;
 mod released_types;
 mod remote_install;
 mod sentences;
+mod small_types;
 mod support;

@@ -25,8 +25,20 @@ use sampan_volumes_backup_core::project_files::{ProjectFiles, RecordLocation};
 use sampan_volumes_backup_repository::restic::Restic;
 use serde_json::{Value, json};
 
+use crate::backup::{capture, snapshot_restored};
+use crate::choice::confirm_choice;
 use crate::hold::Hold;
-use crate::{AppContents, Operator, RestoredVolume, Selection};
+use crate::hold::pods::Jobs;
+use crate::project_files::{delete_orphaned_files, restore_files_on, share_file_key};
+use crate::relocate::{capture_stopped, confirm_loss, relocate, transfer};
+use crate::stop::{check_can_hold, stop_pods};
+use crate::undo::backup::back_up_cluster;
+use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks};
+use checks::{
+    check_destination, check_files_are_recorded, check_other_users, hand_over_files, plan_move,
+    unrecorded_changes,
+};
+use workloads::{await_arrival, repoint_services, resume_own_jobs, suspend_own_jobs};
 
 /// The arguments of an app's move.
 pub struct MoveRequest {
@@ -77,273 +89,310 @@ impl Journey<'_> {
     }
 }
 
-impl Operator {
-    /// Returns the lines of the summary.
-    pub async fn move_app(
-        &self,
-        app: &AppContents,
-        request: &MoveRequest,
-    ) -> anyhow::Result<Vec<String>> {
-        self.app.get_or_init(|| app.clone());
-        // First, because an interrupted run may have deleted a PersistentVolume and not yet created it again.
-        let mut hold = self.resume(&app.claim_keys()).await?;
-        let journey = self
-            .observe_move(app, request, &hold)
+/// Returns the lines of the summary.
+pub async fn move_app(
+    admin: &Admin,
+    app: &AppContents,
+    request: &MoveRequest,
+) -> anyhow::Result<Vec<String>> {
+    let Admin {
+        cluster,
+        tasks,
+        holds,
+        dialog,
+    } = admin;
+
+    // First, because an interrupted run may have deleted a PersistentVolume and not yet created it again.
+    let mut hold = holds.resume(&app.claim_keys()).await?;
+    let journey = observe_move(cluster, tasks, app, request, &hold)
+        .await
+        .context("nothing was moved")?;
+    let to = journey.to;
+
+    let mut placed = Vec::new();
+    let has_work =
+        !journey.held().is_empty() || !journey.plan.replicated.is_empty() || journey.home.is_some();
+    if has_work {
+        let sources = prepare_move(cluster, tasks, dialog, &journey)
             .await
             .context("nothing was moved")?;
-        let to = journey.to;
+        placed = carry(admin, &mut hold, &journey, sources).await?;
+    }
+    settle(admin, &mut hold, &journey).await?;
+    if !has_work {
+        return Ok(vec![format!("{} is on node {to}.", app.title)]);
+    }
 
-        let mut placed = Vec::new();
-        let has_work = !journey.held().is_empty()
-            || !journey.plan.replicated.is_empty()
-            || journey.home.is_some();
-        if has_work {
-            let sources = self
-                .prepare_move(&journey)
-                .await
-                .context("nothing was moved")?;
-            placed = self.carry(&mut hold, &journey, sources).await?;
-        }
-        self.settle(&mut hold, &journey).await?;
-        if !has_work {
-            return Ok(vec![format!("{} is on node {to}.", app.title)]);
-        }
+    // A service without a volume has run until the new one replaced it.
+    if let Some(changes) = unrecorded_changes(tasks, &journey)
+        .await
+        .unwrap_or_else(|error| Some(format!("{error:#}")))
+    {
+        dialog.note(&format!("warning: node {to} has the project's files as the last `up` saved them, without this on the old node: {changes}"));
+    }
+    if journey.is_project() {
+        delete_orphaned_files(&cluster.client, &app.app.namespace, to).await?;
+    }
+    snapshot_restored(cluster, tasks, dialog, &placed).await;
+    if let Err(error) = back_up_cluster(&cluster.client, dialog).await {
+        dialog.note(&format!(
+            "warning: the cluster's last backup has the app on its old node, so run `{}`: {error}",
+            command!("sampan backup now")
+        ));
+    }
+    Ok(summary(&journey, &placed))
+}
 
-        // A service without a volume has run until the new one replaced it.
-        if let Some(changes) = self
-            .unrecorded_changes(&journey)
-            .await
-            .unwrap_or_else(|error| Some(format!("{error:#}")))
+async fn observe_move<'a>(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    app: &'a AppContents,
+    request: &'a MoveRequest,
+    hold: &Hold,
+) -> anyhow::Result<Journey<'a>> {
+    let to = request.to.as_str();
+    let objects = cluster.cluster_objects().await?;
+    let node = |name: &str| {
+        objects
+            .nodes
+            .iter()
+            .find(|node| node["metadata"]["name"] == name)
+    };
+    let destination = node(to).with_context(|| {
+        format!(
+            "there is no node {to:?}; see `{}`",
+            command!("sampan node list")
+        )
+    })?;
+    anyhow::ensure!(tasks.is_alive(to).await?, "node {to} is not ready");
+
+    let mut home = None;
+    let mut files = None;
+    if app.app.kind == AppKind::ComposeProject {
+        let namespace: Namespace = cluster.client.get(None, &app.app.namespace).await?;
+        home = annotation(&namespace.metadata, keys::COMPOSE_HOME_NODE).map(str::to_owned);
+    }
+    if let Some(home) = &home {
+        files = ProjectFiles::load(
+            &cluster.client,
+            &RecordLocation::of(&app.app.namespace, home).name,
+        )
+        .await?;
+    }
+    if let Some(files) = &mut files {
+        let recorded = request.left_behind.iter().filter(|path| files.covers(path));
+        files.leave_out(&Vec::from_iter(recorded.cloned()));
+    }
+    let plan = plan_move(
+        cluster,
+        app,
+        request,
+        destination,
+        &objects,
+        home.as_deref(),
+        files.as_ref(),
+    )
+    .await?;
+    let new_home = NewHome::of(destination, home.as_deref().and_then(node));
+    let home = home.filter(|home| home != to);
+
+    let mut dead = Vec::new();
+    for node in BTreeSet::from_iter(
+        plan.volumes
+            .iter()
+            .chain(&plan.shared)
+            .map(|volume| &volume.node)
+            .chain(&home),
+    ) {
+        if !tasks.is_alive(node).await? {
+            dead.push(node.clone());
+        }
+    }
+    let mut command = format!("sampan app move {} --to {to}", app.app.arguments());
+    // A run with other flags goes to the same node all the same.
+    let beginnings = [" ", "`"].map(|next| format!("`{command}{next}"));
+    let is_held_for_this = |volume: &Volume| {
+        let reason = volume.hold().unwrap_or_default();
+        beginnings
+            .iter()
+            .any(|beginning| reason.starts_with(beginning))
+    };
+    for (flag, paths) in [
+        ("--leave-behind", &request.left_behind),
+        ("--shared", &request.shared),
+    ] {
+        for path in paths {
+            command += &format!(" {flag} {}", shell_word(&path.to_string_lossy()));
+        }
+    }
+    let mut single_files = Volume::list(&cluster.client).await?;
+    single_files.retain(|volume| volume.is_file() && app.title_of(&volume.claim_name()).is_some());
+    Ok(Journey {
+        single_files,
+        app,
+        to,
+        left_behind: &request.left_behind,
+        destination: destination.clone(),
+        files: files.filter(|_| home.is_some()),
+        home,
+        new_home,
+        dead,
+        is_resumed: hold.is_committed() && plan.volumes.iter().all(is_held_for_this),
+        command,
+        plan,
+    })
+}
+
+/// Checks, asks, and uploads the bulk of the data while the app still runs.
+async fn prepare_move(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    dialog: &Dialog,
+    journey: &Journey<'_>,
+) -> anyhow::Result<MovePlan> {
+    let volumes = &journey.plan.volumes;
+    check_can_hold(cluster, &journey.held()).await?;
+    let mut remarks = check_other_users(cluster, tasks, dialog, journey).await?;
+    check_files_are_recorded(tasks, journey).await?;
+
+    let mut copies = Copies::default();
+    if !volumes.is_empty() {
+        // This also finds a repository that is down.
+        copies = cluster
+            .with_snapshots(copies, Restic::list_verified)
+            .await?;
+    }
+    let sources = relocate::sources(volumes, &journey.dead, &copies, &Selection::default())?;
+    check_destination(cluster, tasks, journey, &sources).await?;
+    remarks.extend(checks::version_changes(cluster, tasks, journey, &sources).await?);
+
+    dialog.ask(question(journey, &remarks)).await?;
+    for (volume, source) in &sources.lost {
+        confirm_choice(
+            dialog,
+            &copies.of_volume(&volume.name),
+            &volume.claim,
+            source,
+            Some(journey.app),
+        )
+        .await?;
+    }
+    confirm_loss(dialog, &sources.lost, journey.to, Some(journey.app)).await?;
+
+    for node in BTreeSet::from_iter(sources.present.iter().map(|volume| &volume.node)) {
+        let own = sources.present.iter().filter(|volume| volume.node == *node);
+        capture(&cluster.client, tasks, &Vec::from_iter(own.cloned()), &[]).await?;
+    }
+    // Again, now that the sizes and disks are known.
+    check_destination(cluster, tasks, journey, &sources).await?;
+    hand_over_files(&cluster.client, tasks, dialog, journey).await?;
+    if !journey.single_files.is_empty() {
+        let nodes = journey
+            .single_files
+            .iter()
+            .map(|volume| volume.node.as_str());
+        let nodes = Vec::from_iter(BTreeSet::from_iter(nodes.chain([journey.to])));
+        share_file_key(&cluster.client, &journey.app.app.namespace, &nodes).await?;
+    }
+    Ok(sources)
+}
+
+/// Stops the app, and puts its data on the destination.
+async fn carry(
+    admin: &Admin,
+    hold: &mut Hold,
+    journey: &Journey<'_>,
+    sources: MovePlan,
+) -> anyhow::Result<Vec<RestoredVolume>> {
+    let Admin {
+        cluster,
+        tasks,
+        holds,
+        ..
+    } = admin;
+    let volumes = &journey.held();
+    let mut placed = Vec::new();
+    suspend_own_jobs(cluster, holds, hold, journey).await?;
+    if !volumes.is_empty() {
+        tasks.cancel_stale_tasks(journey.to, volumes).await?;
+        stop_pods(
+            admin,
+            hold,
+            volumes,
+            &journey.command,
+            &journey.dead,
+            Jobs::Suspend,
+        )
+        .await?;
+        // The app may have written to a mounted file as it ended.
+        check_files_are_recorded(tasks, journey).await?;
+
+        let mut moving: Vec<(Volume, Source)> = sources.lost;
+        moving.extend(capture_stopped(&cluster.client, tasks, &sources.present).await?);
+        moving.sort_by(|(one, _), (other, _)| one.path.cmp(&other.path));
+        placed = transfer(
+            admin,
+            hold,
+            &moving,
+            &journey.plan.shared,
+            &Node::from_tree(&journey.destination)?,
+        )
+        .await?;
+    }
+
+    Ok(placed)
+}
+
+/// Makes the destination the project's node, and starts the app there.
+async fn settle(admin: &Admin, hold: &mut Hold, journey: &Journey<'_>) -> anyhow::Result<()> {
+    let Admin {
+        cluster,
+        tasks,
+        holds,
+        dialog,
+    } = admin;
+    if journey.is_project() {
+        // An `up --node` may have come between an interruption and this run.
+        let record = journey.record_on(journey.to);
+        if journey.files.is_some()
+            || (hold.is_committed()
+                && ProjectFiles::load(&cluster.client, &record.name)
+                    .await?
+                    .is_some())
         {
-            self.console.note(&format!("warning: node {to} has the project's files as the last `up` saved them, without this on the old node: {changes}"));
-        }
-        if journey.is_project() {
-            self.delete_orphaned_files(&app.app.namespace, to).await?;
-        }
-        self.snapshot_restored(&placed).await;
-        if let Err(error) = self.back_up_cluster().await {
-            self.console.note(&format!(
-                "warning: the cluster's last backup has the app on its old node, so run `{}`: {error}",
-                command!("sampan backup now")
-            ));
-        }
-        Ok(summary(&journey, &placed))
-    }
-
-    async fn observe_move<'a>(
-        &self,
-        app: &'a AppContents,
-        request: &'a MoveRequest,
-        hold: &Hold,
-    ) -> anyhow::Result<Journey<'a>> {
-        let to = request.to.as_str();
-        let objects = self.cluster_objects().await?;
-        let node = |name: &str| {
-            objects
-                .nodes
-                .iter()
-                .find(|node| node["metadata"]["name"] == name)
-        };
-        let destination = node(to).with_context(|| {
-            format!(
-                "there is no node {to:?}; see `{}`",
-                command!("sampan node list")
-            )
-        })?;
-        anyhow::ensure!(self.is_alive(to).await?, "node {to} is not ready");
-
-        let mut home = None;
-        let mut files = None;
-        if app.app.kind == AppKind::ComposeProject {
-            let namespace: Namespace = self.client.get(None, &app.app.namespace).await?;
-            home = annotation(&namespace.metadata, keys::COMPOSE_HOME_NODE).map(str::to_owned);
-        }
-        if let Some(home) = &home {
-            files = ProjectFiles::load(
-                &self.client,
-                &RecordLocation::of(&app.app.namespace, home).name,
-            )
-            .await?;
-        }
-        if let Some(files) = &mut files {
-            let recorded = request.left_behind.iter().filter(|path| files.covers(path));
-            files.leave_out(&Vec::from_iter(recorded.cloned()));
-        }
-        let plan = self
-            .plan_move(
-                app,
-                request,
-                destination,
-                &objects,
-                home.as_deref(),
-                files.as_ref(),
-            )
-            .await?;
-        let new_home = NewHome::of(destination, home.as_deref().and_then(node));
-        let home = home.filter(|home| home != to);
-
-        let mut dead = Vec::new();
-        for node in BTreeSet::from_iter(
-            plan.volumes
-                .iter()
-                .chain(&plan.shared)
-                .map(|volume| &volume.node)
-                .chain(&home),
-        ) {
-            if !self.is_alive(node).await? {
-                dead.push(node.clone());
-            }
-        }
-        let mut command = format!("sampan app move {} --to {to}", app.app.arguments());
-        // A run with other flags goes to the same node all the same.
-        let beginnings = [" ", "`"].map(|next| format!("`{command}{next}"));
-        let is_held_for_this = |volume: &Volume| {
-            let reason = volume.hold().unwrap_or_default();
-            beginnings
-                .iter()
-                .any(|beginning| reason.starts_with(beginning))
-        };
-        for (flag, paths) in [
-            ("--leave-behind", &request.left_behind),
-            ("--shared", &request.shared),
-        ] {
-            for path in paths {
-                command += &format!(" {flag} {}", shell_word(&path.to_string_lossy()));
-            }
-        }
-        let mut single_files = Volume::list(&self.client).await?;
-        single_files
-            .retain(|volume| volume.is_file() && app.title_of(&volume.claim_name()).is_some());
-        Ok(Journey {
-            single_files,
-            app,
-            to,
-            left_behind: &request.left_behind,
-            destination: destination.clone(),
-            files: files.filter(|_| home.is_some()),
-            home,
-            new_home,
-            dead,
-            is_resumed: hold.is_committed() && plan.volumes.iter().all(is_held_for_this),
-            command,
-            plan,
-        })
-    }
-
-    /// Checks, asks, and uploads the bulk of the data while the app still runs.
-    async fn prepare_move(&self, journey: &Journey<'_>) -> anyhow::Result<MovePlan> {
-        let volumes = &journey.plan.volumes;
-        self.check_can_hold(&journey.held()).await?;
-        let mut remarks = self.check_other_users(journey).await?;
-        self.check_files_are_recorded(journey).await?;
-
-        let mut copies = Copies::default();
-        if !volumes.is_empty() {
-            // This also finds a repository that is down.
-            copies = self.with_snapshots(copies, Restic::list_verified).await?;
-        }
-        let sources = relocate::sources(volumes, &journey.dead, &copies, &Selection::default())?;
-        self.check_destination(journey, &sources).await?;
-        remarks.extend(checks::version_changes(self, journey, &sources).await?);
-
-        self.ask(question(journey, &remarks)).await?;
-        for (volume, source) in &sources.lost {
-            self.confirm_choice(&copies.of_volume(&volume.name), &volume.claim, source)
-                .await?;
-        }
-        self.confirm_loss(&sources.lost, journey.to).await?;
-
-        for node in BTreeSet::from_iter(sources.present.iter().map(|volume| &volume.node)) {
-            let own = sources.present.iter().filter(|volume| volume.node == *node);
-            self.capture(&Vec::from_iter(own.cloned()), &[]).await?;
-        }
-        // Again, now that the sizes and disks are known.
-        self.check_destination(journey, &sources).await?;
-        self.hand_over_files(journey).await?;
-        if !journey.single_files.is_empty() {
-            let nodes = journey
-                .single_files
-                .iter()
-                .map(|volume| volume.node.as_str());
-            let nodes = Vec::from_iter(BTreeSet::from_iter(nodes.chain([journey.to])));
-            self.share_file_key(&journey.app.app.namespace, &nodes)
-                .await?;
-        }
-        Ok(sources)
-    }
-
-    /// Stops the app, and puts its data on the destination.
-    async fn carry(
-        &self,
-        hold: &mut Hold,
-        journey: &Journey<'_>,
-        sources: MovePlan,
-    ) -> anyhow::Result<Vec<RestoredVolume>> {
-        let volumes = &journey.held();
-        let mut placed = Vec::new();
-        self.suspend_own_jobs(hold, journey).await?;
-        if !volumes.is_empty() {
-            self.cancel_stale_tasks(journey.to, volumes).await?;
-            self.stop_pods(hold, volumes, &journey.command, &journey.dead)
-                .await?;
-            // The app may have written to a mounted file as it ended.
-            self.check_files_are_recorded(journey).await?;
-
-            let mut moving: Vec<(Volume, Source)> = sources.lost;
-            moving.extend(self.capture_stopped(&sources.present).await?);
-            moving.sort_by(|(one, _), (other, _)| one.path.cmp(&other.path));
-            placed = self
-                .transfer(
-                    hold,
-                    &moving,
-                    &journey.plan.shared,
-                    &Node::from_tree(&journey.destination)?,
-                )
-                .await?;
-        }
-
-        Ok(placed)
-    }
-
-    /// Makes the destination the project's node, and starts the app there.
-    async fn settle(&self, hold: &mut Hold, journey: &Journey<'_>) -> anyhow::Result<()> {
-        if journey.is_project() {
-            // An `up --node` may have come between an interruption and this run.
-            let record = journey.record_on(journey.to);
-            if journey.files.is_some()
-                || (hold.is_committed()
-                    && ProjectFiles::load(&self.client, &record.name)
-                        .await?
-                        .is_some())
-            {
-                let report = self.restore_files_on(&record).await?;
-                anyhow::ensure!(
-                    report.conflicts.is_empty() && !report.awaits_volumes,
-                    report.describe_restore(journey.to).join(" ")
-                );
-            }
-            if !journey.single_files.is_empty() {
-                self.share_file_key(&journey.app.app.namespace, &[journey.to])
-                    .await?;
-            }
-            self.repoint_services(journey).await?;
-            let patch = Patch::Merge(
-                json!({"metadata": {"annotations": {keys::COMPOSE_HOME_NODE: journey.to}}}),
+            let report = restore_files_on(&cluster.client, tasks, dialog, &record).await?;
+            anyhow::ensure!(
+                report.conflicts.is_empty() && !report.awaits_volumes,
+                report.describe_restore(journey.to).join(" ")
             );
-            self.client
-                .patch::<Namespace>(None, &journey.app.app.namespace, &patch)
-                .await?;
         }
-        if hold.exists() {
-            self.release(hold).await?;
+        if !journey.single_files.is_empty() {
+            share_file_key(&cluster.client, &journey.app.app.namespace, &[journey.to]).await?;
         }
-        self.resume_own_jobs(journey).await?;
-        for volume in &journey.plan.replicated {
-            self.relocate(&volume.claim, journey.to, &Selection::default())
-                .await?;
-        }
-        self.await_arrival(journey).await
+        repoint_services(cluster, dialog, journey).await?;
+        let patch = Patch::Merge(
+            json!({"metadata": {"annotations": {keys::COMPOSE_HOME_NODE: journey.to}}}),
+        );
+        cluster
+            .client
+            .patch::<Namespace>(None, &journey.app.app.namespace, &patch)
+            .await?;
     }
+    if hold.exists() {
+        holds.release(hold).await?;
+    }
+    resume_own_jobs(cluster, journey).await?;
+    for volume in &journey.plan.replicated {
+        relocate(
+            admin,
+            &volume.claim,
+            journey.to,
+            &Selection::default(),
+            Some(journey.app),
+        )
+        .await?;
+    }
+    await_arrival(cluster, dialog, journey).await
 }
 
 fn question(journey: &Journey<'_>, remarks: &[String]) -> String {

@@ -8,65 +8,78 @@ use sampan_volumes_backup_core::lineage;
 use sampan_volumes_backup_core::plan::order::DataCopy;
 use sampan_volumes_backup_core::plan::source::{Copies, Source};
 
-use crate::Operator;
+use crate::{AppContents, Dialog};
 
-impl Operator {
-    /// Fails unless `source` is proven to be the claim's newest copy, or the owner takes it all the same.
-    pub(super) async fn confirm_choice(
-        &self,
-        copies: &Copies,
-        claim: &ObjectKey,
-        source: &Source,
-    ) -> anyhow::Result<()> {
-        let rivals = self.describe_rivals(copies, claim, source);
-        if rivals.is_empty() {
-            return Ok(());
-        }
-        self.confirm(format!(
+/// Fails unless `source` is proven to be the claim's newest copy, or the owner takes it all the same.
+pub(super) async fn confirm_choice(
+    dialog: &Dialog,
+    copies: &Copies,
+    claim: &ObjectKey,
+    source: &Source,
+    app: Option<&AppContents>,
+) -> anyhow::Result<()> {
+    if let Some(question) = question_of_choice(dialog, copies, claim, source, app) {
+        dialog.ask(question).await?;
+    }
+    Ok(())
+}
+
+/// `None` if `source` is proven to be the claim's newest copy.
+pub(super) fn question_of_choice(
+    dialog: &Dialog,
+    copies: &Copies,
+    claim: &ObjectKey,
+    source: &Source,
+    app: Option<&AppContents>,
+) -> Option<String> {
+    let rivals = describe_rivals(dialog, copies, claim, source, app);
+    (!rivals.is_empty()).then(|| {
+        format!(
             "More than one copy of claim {} may be the newest:\n  {}\n  {}\nUse the first?",
             Title::of_key(&claim_name(claim)),
-            self.describe(source),
+            dialog.describe(source, app),
             rivals.join("\n  ")
-        ))
-        .await
-    }
+        )
+    })
+}
 
-    /// One line for each copy that may be newer than `source`, with the command that restores it.
-    pub(super) fn describe_rivals(
-        &self,
-        copies: &Copies,
-        claim: &ObjectKey,
-        source: &Source,
-    ) -> Vec<String> {
-        let rivals = copies.rivals_of(claim, source).into_iter();
-        let lines = rivals.filter_map(|rival| self.describe_rival(copies, claim, rival));
-        lines.collect()
-    }
+/// One line for each copy that may be newer than `source`, with the command that restores it.
+pub(super) fn describe_rivals(
+    dialog: &Dialog,
+    copies: &Copies,
+    claim: &ObjectKey,
+    source: &Source,
+    app: Option<&AppContents>,
+) -> Vec<String> {
+    let rivals = copies.rivals_of(claim, source).into_iter();
+    let lines = rivals.filter_map(|rival| describe_rival(dialog, copies, claim, rival, app));
+    lines.collect()
+}
 
-    pub(super) fn describe_rival(
-        &self,
-        copies: &Copies,
-        claim: &ObjectKey,
-        rival: DataCopy<'_>,
-    ) -> Option<String> {
-        let mut what = self.describe(&Source::of(rival)?);
-        let restore = command!(
-            "sampan volume restore {} -n {}",
-            Title::of(&claim.namespace, &claim.name),
-            claim.namespace
-        );
-        let command = match rival {
-            DataCopy::Snapshot(snapshot) => {
-                if !snapshot.cluster.is_empty() && snapshot.cluster != copies.cluster {
-                    let branch = lineage::branch_name(&snapshot.cluster);
-                    what += &format!(", on branch {branch} of this cluster");
-                }
-                command!(restore; "--snapshot {}", snapshot.short_id())
+pub(super) fn describe_rival(
+    dialog: &Dialog,
+    copies: &Copies,
+    claim: &ObjectKey,
+    rival: DataCopy<'_>,
+    app: Option<&AppContents>,
+) -> Option<String> {
+    let mut what = dialog.describe(&Source::of(rival)?, app);
+    let restore = command!(
+        "sampan volume restore {} -n {}",
+        Title::of(&claim.namespace, &claim.name),
+        claim.namespace
+    );
+    let command = match rival {
+        DataCopy::Snapshot(snapshot) => {
+            if !snapshot.cluster.is_empty() && snapshot.cluster != copies.cluster {
+                let branch = lineage::branch_name(&snapshot.cluster);
+                what += &format!(", on branch {branch} of this cluster");
             }
-            DataCopy::Trashed(entry) => command!(restore; "--from-trash {}", entry.volume),
-            DataCopy::Unclaimed(found) => found.command(),
-            DataCopy::InUse(..) | DataCopy::Replica(..) => return None,
-        };
-        Some(format!("{what}; `{command}` uses that").replace(is_unprintable, " "))
-    }
+            command!(restore; "--snapshot {}", snapshot.short_id())
+        }
+        DataCopy::Trashed(entry) => command!(restore; "--from-trash {}", entry.volume),
+        DataCopy::Unclaimed(found) => found.command(),
+        DataCopy::InUse(..) | DataCopy::Replica(..) => return None,
+    };
+    Some(format!("{what}; `{command}` uses that").replace(is_unprintable, " "))
 }

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::client::target_of;
-use sampan_client::{ObjectKey, Patch, Resource as _};
+use sampan_client::{Client, ObjectKey, Patch, Resource as _};
 use sampan_message::{Title, command};
 use sampan_types::keys;
 use sampan_volumes::local_storage::claim::ClaimTemplate;
@@ -18,8 +18,10 @@ use sampan_volumes_backup_core::{Volume, foreign, random_id};
 use sampan_volumes_replicated as replicated;
 use serde_json::json;
 
-use crate::replicated::spec_for;
-use crate::{Operator, RestoredVolume};
+use crate::install::install;
+use crate::replicated::{fill_replicated, spec_for};
+use crate::restore::{forget_source, template};
+use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume};
 
 /// What a copy records of the volume that it was made of.
 struct Origin {
@@ -103,162 +105,181 @@ impl NewVolume {
     }
 }
 
-impl Operator {
-    pub(super) async fn create_from(
-        &self,
-        copies: &Copies,
-        source: Source,
-        key: &ObjectKey,
-        node: Option<&str>,
-    ) -> anyhow::Result<RestoredVolume> {
-        if let Some(snapshot) = source.snapshot().filter(|snapshot| snapshot.is_file) {
-            return Err(PlanError::SnapshotOfFile(snapshot.short_id().to_owned()).into());
-        }
-        let released = match &source {
-            Source::Trash(entry) => self.released_volume(entry).await?,
-            _ => None,
-        };
-        let origin = Origin::of(&source, released).with_context(|| {
-            format!(
-                "there is no copy of claim {}",
-                Title::of_key(&claim_name(key))
-            )
-        })?;
-        let node = self.choose_node(&origin.node, node).await?;
-        check_node(&source, node.metadata.name.as_deref().unwrap_or_default())?;
-        self.console
-            .note(&format!("restoring {}", self.describe(&source)));
-
-        let claim = self.reserve_claim(copies, &source, &origin, key).await?;
-        let spec = claim.spec.clone().unwrap_or_default();
-        let new = NewVolume {
-            destination: Destination {
-                volume: spec.volume_name.unwrap_or_default(),
-                namespace: key.namespace.clone(),
-                claim: key.name.clone(),
-                keeps_path: false,
-            },
-            class: self
-                .class(&spec.storage_class_name.unwrap_or_default(), &origin)
-                .await?,
-            claim,
-            node,
-        };
-        let filled = self.fill(&new, &source, &origin, key).await;
-        let placed = filled.with_context(|| {
-            format!(
-                "claim {} stays Pending until this command is run again",
-                Title::of_key(&claim_name(key))
-            )
-        })?;
-        self.forget_source(&source).await;
-        Ok(placed)
+pub(super) async fn create_from(
+    admin: &Admin,
+    copies: &Copies,
+    source: Source,
+    key: &ObjectKey,
+    node: Option<&str>,
+    app: Option<&AppContents>,
+) -> anyhow::Result<RestoredVolume> {
+    let Admin {
+        cluster,
+        tasks,
+        dialog,
+        ..
+    } = admin;
+    if let Some(snapshot) = source.snapshot().filter(|snapshot| snapshot.is_file) {
+        return Err(PlanError::SnapshotOfFile(snapshot.short_id().to_owned()).into());
     }
+    let released = match &source {
+        Source::Trash(entry) => cluster.released_volume(entry).await?,
+        _ => None,
+    };
+    let origin = Origin::of(&source, released).with_context(|| {
+        format!(
+            "there is no copy of claim {}",
+            Title::of_key(&claim_name(key))
+        )
+    })?;
+    let node = cluster.choose_node(&origin.node, node).await?;
+    check_node(&source, node.metadata.name.as_deref().unwrap_or_default())?;
+    dialog.note(&format!("restoring {}", dialog.describe(&source, app)));
 
-    /// The claim comes first and names its volume, so that no empty one is provisioned for it meanwhile.
-    async fn reserve_claim(
-        &self,
-        copies: &Copies,
-        source: &Source,
-        origin: &Origin,
-        key: &ObjectKey,
-    ) -> anyhow::Result<PersistentVolumeClaim> {
-        let volume = format!("pvc-{}", random_id());
-        let Some(claim) = self.claim(key).await? else {
-            self.ensure_namespace(&key.namespace).await?;
-            let template = self.template(copies, source, key).await;
-            let claim = origin.new_claim(key, template, &volume)?;
-            return Ok(self.client.create(&claim).await?);
-        };
-        let named = claim
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.volume_name.as_ref());
-        if named.is_some_and(|name| !name.is_empty()) {
-            return Ok(claim);
-        }
-        // The field cannot be changed once it is set, so this fails if the claim was bound meanwhile.
-        let patch = Patch::Merge(json!({
-            "metadata": {"annotations": {keys::RESTORED_FROM: origin.claim}},
-            "spec": {"volumeName": volume},
-        }));
-        Ok(self
-            .client
-            .patch(key.namespace(), &key.name, &patch)
-            .await?)
+    let claim = reserve_claim(cluster, dialog, copies, &source, &origin, key).await?;
+    let spec = claim.spec.clone().unwrap_or_default();
+    let new = NewVolume {
+        destination: Destination {
+            volume: spec.volume_name.unwrap_or_default(),
+            namespace: key.namespace.clone(),
+            claim: key.name.clone(),
+            keeps_path: false,
+        },
+        class: class(
+            &cluster.client,
+            &spec.storage_class_name.unwrap_or_default(),
+            &origin,
+        )
+        .await?,
+        claim,
+        node,
+    };
+    let filled = fill(admin, &new, &source, &origin, key, app).await;
+    let placed = filled.with_context(|| {
+        format!(
+            "claim {} stays Pending until this command is run again",
+            Title::of_key(&claim_name(key))
+        )
+    })?;
+    forget_source(cluster, tasks, dialog, &source).await;
+    Ok(placed)
+}
+
+/// The claim comes first and names its volume, so that no empty one is provisioned for it meanwhile.
+async fn reserve_claim(
+    cluster: &Cluster,
+    dialog: &Dialog,
+    copies: &Copies,
+    source: &Source,
+    origin: &Origin,
+    key: &ObjectKey,
+) -> anyhow::Result<PersistentVolumeClaim> {
+    let volume = format!("pvc-{}", random_id());
+    let Some(claim) = cluster.claim(key).await? else {
+        ensure_namespace(&cluster.client, dialog, &key.namespace).await?;
+        let template = template(cluster, dialog, copies, source, key).await;
+        let claim = origin.new_claim(key, template, &volume)?;
+        return Ok(cluster.client.create(&claim).await?);
+    };
+    let named = claim
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volume_name.as_ref());
+    if named.is_some_and(|name| !name.is_empty()) {
+        return Ok(claim);
     }
+    // The field cannot be changed once it is set, so this fails if the claim was bound meanwhile.
+    let patch = Patch::Merge(json!({
+        "metadata": {"annotations": {keys::RESTORED_FROM: origin.claim}},
+        "spec": {"volumeName": volume},
+    }));
+    Ok(cluster
+        .client
+        .patch(key.namespace(), &key.name, &patch)
+        .await?)
+}
 
-    async fn ensure_namespace(&self, name: &str) -> anyhow::Result<()> {
-        if self
-            .client
-            .get_opt::<Namespace>(None, name)
-            .await?
-            .is_none()
+async fn ensure_namespace(client: &Client, dialog: &Dialog, name: &str) -> anyhow::Result<()> {
+    if client.get_opt::<Namespace>(None, name).await?.is_none() {
+        let mut namespace = Namespace::default();
+        namespace.metadata.name = Some(name.to_owned());
+        client.create(&namespace).await?;
+        dialog.note(&format!(
+            "note: created the namespace {name}; `{}` brings back its other objects",
+            command!("sampan restore --namespace {}", name)
+        ));
+    }
+    Ok(())
+}
+
+/// The data is retained if its class is gone, or if it was retained before.
+async fn class(client: &Client, name: &str, origin: &Origin) -> anyhow::Result<StorageClass> {
+    let mut found = None;
+    if !name.is_empty() {
+        found = client.get_opt::<StorageClass>(None, name).await?;
+    }
+    let is_retained = origin.is_retained || found.is_none();
+    let mut class = found.unwrap_or_default();
+    class.metadata.name = Some(name.to_owned());
+    if is_retained {
+        class.reclaim_policy = Some(foreign::RETAIN.to_owned());
+    }
+    Ok(class)
+}
+
+/// Puts the data in place, and then creates the PersistentVolume.
+async fn fill(
+    admin: &Admin,
+    new: &NewVolume,
+    source: &Source,
+    origin: &Origin,
+    key: &ObjectKey,
+    app: Option<&AppContents>,
+) -> anyhow::Result<RestoredVolume> {
+    let Admin {
+        cluster,
+        tasks,
+        dialog,
+        ..
+    } = admin;
+    if source.replicated().is_some()
+        || (new.class.provisioner == keys::REPLICATED_PROVISIONER && source.snapshot().is_some())
+    {
+        let mut persistent = PersistentVolume::from_tree(&new.manifest(""))?;
+        let mut spec = spec_for(&Volume::of(&persistent).context("the claim has no name")?);
+        let recorded = replicated::parse_size(&origin.capacity).unwrap_or(0);
+        spec.bytes = spec.bytes.max(recorded);
+        if let Some((volume, placed)) =
+            fill_replicated(&cluster.client, tasks, dialog, spec, key, source, app).await?
         {
-            let mut namespace = Namespace::default();
-            namespace.metadata.name = Some(name.to_owned());
-            self.client.create(&namespace).await?;
-            self.console.note(&format!(
-                "note: created the namespace {name}; `{}` brings back its other objects",
-                command!("sampan restore --namespace {}", name)
-            ));
+            replicated::refer(&mut persistent, &volume);
+            cluster.client.create(&persistent).await?;
+            return Ok(placed);
         }
-        Ok(())
     }
 
-    /// The data is retained if its class is gone, or if it was retained before.
-    async fn class(&self, name: &str, origin: &Origin) -> anyhow::Result<StorageClass> {
-        let mut found = None;
-        if !name.is_empty() {
-            found = self.client.get_opt::<StorageClass>(None, name).await?;
-        }
-        let is_retained = origin.is_retained || found.is_none();
-        let mut class = found.unwrap_or_default();
-        class.metadata.name = Some(name.to_owned());
-        if is_retained {
-            class.reclaim_policy = Some(foreign::RETAIN.to_owned());
-        }
-        Ok(class)
-    }
-
-    /// Puts the data in place, and then creates the PersistentVolume.
-    async fn fill(
-        &self,
-        new: &NewVolume,
-        source: &Source,
-        origin: &Origin,
-        key: &ObjectKey,
-    ) -> anyhow::Result<RestoredVolume> {
-        if source.replicated().is_some()
-            || (new.class.provisioner == keys::REPLICATED_PROVISIONER
-                && source.snapshot().is_some())
-        {
-            let mut persistent = PersistentVolume::from_tree(&new.manifest(""))?;
-            let mut spec = spec_for(&Volume::of(&persistent).context("the claim has no name")?);
-            let recorded = replicated::parse_size(&origin.capacity).unwrap_or(0);
-            spec.bytes = spec.bytes.max(recorded);
-            if let Some((volume, placed)) = self.fill_replicated(spec, key, source).await? {
-                replicated::refer(&mut persistent, &volume);
-                self.client.create(&persistent).await?;
-                return Ok(placed);
-            }
-        }
-
-        let node = new.node.metadata.name.as_deref().unwrap_or_default();
-        let damage = self.fetch(node, &new.destination, source).await?;
-        // Whatever was fetched is all of the new volume.
-        let whole = source.snapshot().cloned().map(Source::whole);
-        let placed = self
-            .install(node, &new.destination, whole.as_ref().unwrap_or(source))
-            .await?;
-        let target = target_of::<PersistentVolume>(None, None);
-        self.client
-            .create_raw(&target, new.manifest(&placed.path))
-            .await?;
-        Ok(RestoredVolume {
-            damage,
-            source: self.describe(source),
-            ..placed
-        })
-    }
+    let node = new.node.metadata.name.as_deref().unwrap_or_default();
+    let damage = tasks.fetch(node, &new.destination, source).await?;
+    // Whatever was fetched is all of the new volume.
+    let whole = source.snapshot().cloned().map(Source::whole);
+    let placed = install(
+        &cluster.client,
+        tasks,
+        dialog,
+        node,
+        &new.destination,
+        whole.as_ref().unwrap_or(source),
+        app,
+    )
+    .await?;
+    let target = target_of::<PersistentVolume>(None, None);
+    cluster
+        .client
+        .create_raw(&target, new.manifest(&placed.path))
+        .await?;
+    Ok(RestoredVolume {
+        damage,
+        source: dialog.describe(source, app),
+        ..placed
+    })
 }

@@ -10,24 +10,26 @@ use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::restic::Restic;
 use serde_json::Value;
 
-use crate::Operator;
+use crate::{Cluster, Dialog, Tasks};
 
 /// Fails if `path` is only a part of a database in the snapshot, or if `node` would restore only a part.
 pub(super) async fn check(
-    operator: &Operator,
+    cluster: &Cluster,
+    tasks: &Tasks,
+    dialog: &Dialog,
     node: &str,
     snapshot: &Snapshot,
     path: &str,
 ) -> anyhow::Result<()> {
-    let restic = operator.restic().await?;
+    let restic = cluster.restic().await?;
     let id = snapshot.id.clone();
     let listed = PathBuf::from(path);
     let entries = blocking(move || entries_above(&restic, &id, &listed)).await?;
     check_is_whole(Path::new(path), &entries)?;
 
     if has_sqlite_log(Path::new(path), &entries) {
-        operator.run(node, Action::version_probe()).await?;
-        operator.note(&format!(
+        tasks.run(node, Action::version_probe()).await?;
+        dialog.note(&format!(
             "note: {path} is an SQLite database, so its -wal and -shm files go with it"
         ));
     }

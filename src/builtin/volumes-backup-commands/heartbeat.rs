@@ -17,33 +17,46 @@ use tokio::time::{Instant, sleep};
 /// A command that shows the same progress for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_mins(10);
 
-#[derive(Default)]
-pub(super) struct Heartbeat {
-    /// The last progress, and since when it has been that.
-    last: Arc<Mutex<Option<(Progress, Instant)>>>,
-    renewal: Mutex<Option<AbortHandle>>,
-}
+/// A command's last progress, and since when it has been that.
+#[derive(Clone, Default)]
+pub(super) struct LastProgress(Arc<Mutex<Option<(Progress, Instant)>>>);
 
-impl Heartbeat {
+impl LastProgress {
     pub(super) fn observe(&self, progress: &Progress) {
-        let mut last = self.last.lock();
+        let mut last = self.0.lock();
         if last.as_ref().is_none_or(|(known, _)| known != progress) {
             *last = Some((progress.clone(), Instant::now()));
         }
     }
 
+    fn is_stuck(&self) -> bool {
+        let last = self.0.lock();
+        last.as_ref()
+            .is_some_and(|(_, since)| since.elapsed() > STUCK_AFTER)
+    }
+}
+
+pub(super) struct Heartbeat {
+    last: LastProgress,
+    renewal: Mutex<Option<AbortHandle>>,
+}
+
+impl Heartbeat {
+    pub(super) fn new(last: LastProgress) -> Self {
+        Self {
+            last,
+            renewal: Mutex::default(),
+        }
+    }
+
     pub(super) fn start(&self, client: Client, volumes: Vec<String>) {
         self.stop();
-        self.observe(&Progress::default());
-        let last = Arc::clone(&self.last);
+        self.last.observe(&Progress::default());
+        let last = self.last.clone();
         let renewal = sampan_util::task::spawn("hold-renewal", async move {
             loop {
                 sleep(HOLD_RENEWAL.unsigned_abs()).await;
-                if last
-                    .lock()
-                    .as_ref()
-                    .is_some_and(|(_, since)| since.elapsed() > STUCK_AFTER)
-                {
+                if last.is_stuck() {
                     continue;
                 }
                 for name in &volumes {
@@ -74,11 +87,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_command_that_makes_progress_renews_its_hold() {
         let server = FakeServer::new();
-        let heartbeat = Heartbeat::default();
+        let last = LastProgress::default();
+        let heartbeat = Heartbeat::new(last.clone());
         heartbeat.start(server.client(), vec!["pv".to_owned()]);
         for (done, is_renewed) in [(1, true), (1, false), (2, true)] {
             server.forget_writes();
-            heartbeat.observe(&Progress {
+            last.observe(&Progress {
                 done,
                 ..Progress::default()
             });

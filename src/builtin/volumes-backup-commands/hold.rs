@@ -3,27 +3,28 @@
 //! No workload is scaled: kubelets do not mount a held volume, so the Pods that replace the deleted ones wait. A ConfigMap records
 //! what would be lost with the command: Pods without a controller, and PersistentVolumes between their deletion and creation.
 
-mod others;
-
-use std::time::{Duration, Instant};
+pub(crate) mod others;
+pub(crate) mod pods;
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::objects::controller_of;
+use parking_lot::Mutex;
 use sampan_client::pod::{self, node_of};
-use sampan_client::{DeleteOptions, ListParams, ObjectKey, Patch, Resource as _, Waiter, optional};
-use sampan_message::{Title, command};
+use sampan_client::{
+    Client, DeleteOptions, Error, ListParams, ObjectKey, Patch, Resource as _, Waiter, optional,
+};
 use sampan_types::keys;
 use sampan_volumes::{claim_of, claims_in_use, has_controller};
-use sampan_volumes_backup_core::plan::protection::check_survives;
-use sampan_volumes_backup_core::task::{self, Action};
 use sampan_volumes_backup_core::update::undo::UndoPlan;
-use sampan_volumes_backup_core::{Volume, annotate, foreign, uses_any};
+use sampan_volumes_backup_core::{Volume, annotate, foreign};
 use sampan_volumes_backup_repository::NAMESPACE;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::Operator;
+use crate::Dialog;
+use crate::heartbeat::Heartbeat;
+use crate::node::{NodeError, ready_node};
+use crate::reader::{ReaderError, remove_reader};
 
 const KEY: &str = "hold.json";
 const FORMAT: u32 = 1;
@@ -31,9 +32,6 @@ const FORMAT: u32 = 1;
 const UNDO_FORMAT: u32 = 2;
 /// The format of a hold that has stopped other apps, which an older command would never start again.
 const OTHERS_FORMAT: u32 = 3;
-const START_TIMEOUT: Duration = Duration::from_mins(3);
-/// A Pod that is pinned to another node comes back there every time.
-const MAX_MISPLACED: usize = 3;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -99,11 +97,10 @@ impl Hold {
     }
 
     /// The plan of an undo that may have replaced some data. Fails if another command has.
-    pub(super) fn committed_undo(&self) -> anyhow::Result<Option<UndoPlan>> {
-        anyhow::ensure!(
-            self.record.undo.is_some() || !self.record.is_committed,
-            "first finish the interrupted command that the Pods' FailedMount event names"
-        );
+    pub(super) fn committed_undo(&self) -> Result<Option<UndoPlan>, HoldError> {
+        if self.record.undo.is_none() && self.record.is_committed {
+            return Err(HoldError::Unfinished);
+        }
         Ok(self.record.undo.clone())
     }
 
@@ -145,14 +142,55 @@ impl Hold {
     }
 }
 
-impl Operator {
+#[derive(Debug, thiserror::Error)]
+pub enum HoldError {
+    #[error(transparent)]
+    Api(#[from] Error),
+    #[error(transparent)]
+    Record(#[from] serde_json::Error),
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error(transparent)]
+    Reader(#[from] ReaderError),
+    /// The console's own error.
+    #[error(transparent)]
+    Declined(anyhow::Error),
+    #[error("another command has taken over")]
+    TakenOver,
+    #[error(
+        "a newer version of Sampan has begun a command on this claim; finish it with that version"
+    )]
+    NewerFormat,
+    #[error("first finish the interrupted command that the Pods' FailedMount event names")]
+    Unfinished,
+}
+
+/// Takes, stores and releases the hold of one command.
+pub struct Holds {
+    client: Client,
+    dialog: Dialog,
+    /// As it was stored last.
+    hold: Mutex<Option<Hold>>,
+    heartbeat: Heartbeat,
+}
+
+impl Holds {
+    pub fn new(client: Client, dialog: Dialog) -> Self {
+        Self {
+            client,
+            hold: Mutex::default(),
+            heartbeat: Heartbeat::new(dialog.last_progress()),
+            dialog,
+        }
+    }
+
     /// What an interrupted command left for one of these claims, which are of one namespace; or else nothing.
-    pub(super) async fn resume(&self, claims: &[ObjectKey]) -> anyhow::Result<Hold> {
+    pub(super) async fn resume(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
         let mut hold = self.find_hold(claims).await?;
         let has_undo = hold.record.undo.is_some() && !hold.record.is_undone;
         if has_undo {
             // It cannot be finished if its node has died.
-            self.ask("An undo of this claim was interrupted. Unless you run it again, the images may not fit the data. Give it up?".to_owned()).await?;
+            self.dialog.ask("An undo of this claim was interrupted. Unless you run it again, the images may not fit the data. Give it up?".to_owned()).await.map_err(HoldError::Declined)?;
         }
         self.take_over(&mut hold).await?;
         hold.record.undo = None;
@@ -161,17 +199,17 @@ impl Operator {
     }
 
     /// Makes this command the owner of a hold that [`Self::find_hold`] has found, if any.
-    pub(super) async fn take_over(&self, hold: &mut Hold) -> anyhow::Result<()> {
+    pub(super) async fn take_over(&self, hold: &mut Hold) -> Result<(), HoldError> {
         if !hold.exists() {
             return Ok(());
         }
-        self.console.note("continuing an interrupted command");
+        self.dialog.note("continuing an interrupted command");
         self.save(hold).await?;
         self.replace_volumes(hold).await
     }
 
     /// Like [`Self::resume`], but only reads.
-    pub(super) async fn find_hold(&self, claims: &[ObjectKey]) -> anyhow::Result<Hold> {
+    pub(super) async fn find_hold(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
         for config in self
             .client
             .list::<ConfigMap>(Some(NAMESPACE), &ListParams::labels(keys::VOLUME_HOLD))
@@ -189,17 +227,16 @@ impl Operator {
                 record,
             };
             if hold.claims().any(|claim| claims.contains(&claim)) {
-                anyhow::ensure!(
-                    [FORMAT, UNDO_FORMAT, OTHERS_FORMAT].contains(&hold.record.format),
-                    "a newer version of Sampan has begun a command on this claim; finish it with that version"
-                );
+                if ![FORMAT, UNDO_FORMAT, OTHERS_FORMAT].contains(&hold.record.format) {
+                    return Err(HoldError::NewerFormat);
+                }
                 return Ok(hold);
             }
         }
         Ok(Hold::default())
     }
 
-    async fn save(&self, hold: &mut Hold) -> anyhow::Result<()> {
+    pub(super) async fn save(&self, hold: &mut Hold) -> Result<(), HoldError> {
         hold.record.format = hold.record.needed_format();
         // A write that changes nothing would keep the version.
         let data = [
@@ -231,7 +268,7 @@ impl Operator {
                 if error.is_conflict() || error.is_already_exists() || error.is_not_found() =>
             {
                 *remembered() = None;
-                anyhow::bail!("another command has taken over")
+                return Err(HoldError::TakenOver);
             }
             written => written?.metadata,
         };
@@ -239,160 +276,21 @@ impl Operator {
         Ok(())
     }
 
-    /// Fails if stopping the Pods of these volumes would let a claim go: one of theirs, or any other of those Pods.
-    pub(super) async fn check_can_hold(&self, volumes: &[Volume]) -> anyhow::Result<()> {
-        let Some(first) = volumes.first() else {
-            return Ok(());
-        };
-        let mut pods = self.pods(&first.claim.namespace).await?;
-        pods.retain(|pod| uses_any(pod, volumes));
-
-        let held = Vec::from_iter(volumes.iter().map(|volume| volume.claim.clone()));
-        let mut keys = held.clone();
-        keys.extend(
-            pods.iter()
-                .flat_map(claims_in_use)
-                .filter(|key| !held.contains(key)),
-        );
-        for key in keys {
-            match self.claim(&key).await? {
-                Some(claim) => check_survives(&claim, held.contains(&key))?,
-                None => anyhow::ensure!(
-                    !held.contains(&key),
-                    "claim {} was deleted meanwhile; run the command again",
-                    Title::of(&key.namespace, &key.name)
-                ),
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns when the Pods have ended; at once for those of `dead` nodes.
-    pub(super) async fn stop_pods(
-        &self,
-        hold: &mut Hold,
-        volumes: &[Volume],
-        command: &str,
-        dead: &[String],
-    ) -> anyhow::Result<()> {
-        // Hours may have passed at the prompt and in the download.
-        self.check_can_hold(volumes).await?;
-        hold.add_claims(volumes);
-        self.save(hold).await?;
-        let reason = format!("`{command}` is under way; if it was interrupted, run it again");
-        let reachable = volumes
-            .iter()
-            .filter_map(|volume| Volume::of(&volume.object));
-        let reachable = Vec::from_iter(reachable.filter(|volume| !dead.contains(&volume.node)));
-        self.stop_other_users(hold, &reachable, &reason).await?;
-        for volume in volumes {
-            annotate(
-                &self.client,
-                &volume.name,
-                json!({keys::HOLD: reason, keys::HOLD_RENEWED: jiff::Timestamp::now()}),
-            )
-            .await?;
-        }
-        self.heartbeat.start(
-            self.client.clone(),
-            sampan_volumes_backup_core::names(volumes),
-        );
-        // A Pod that is created from now on cannot mount the volumes.
-        let namespace = hold.record.namespace.clone();
-        let mut pods = self.pods(&namespace).await?;
-        pods.retain(|pod| uses_any(pod, volumes));
-        // An app's Job gets no new Pod that could be awaited.
-        hold.record.had_pods |= pods.iter().any(|pod| {
-            self.app.get().is_none()
-                || controller_of(&pod.metadata).is_none_or(|owner| owner.kind != "Job")
-        });
-        for pod in &pods {
-            hold.remember_if_bare(pod);
-        }
-        self.save(hold).await?;
-        for pod in &pods {
-            let is_dead = dead.iter().any(|node| node == node_of(pod));
-            let job = controller_of(&pod.metadata).filter(|owner| owner.kind == "Job");
-            // Deleting its Pod would fail the Job for good, even if this command then changes nothing.
-            if let Some(job) =
-                job.filter(|_| self.app.get().is_some() && !pod::is_being_deleted(pod))
-            {
-                self.suspend_until_release(hold, &namespace, &job.name)
-                    .await?;
-                if !is_dead {
-                    continue;
-                }
-            }
-            self.delete_pod(pod, is_dead).await?;
-        }
-        let mut changes = Waiter::of::<Pod>(&self.client, Some(&namespace), None);
-        while !pods.is_empty() {
-            self.phase("stopping Pods");
-            changes.wait().await;
-            let left = self.pods(&namespace).await?;
-            pods.retain(|pod| {
-                left.iter()
-                    .any(|other| pod::uid(other) == pod::uid(pod) && uses_any(other, volumes))
-            });
-            pods.retain(|pod| {
-                !node_of(pod).is_empty() && !dead.iter().any(|node| node == node_of(pod))
-            });
-            for pod in &pods {
-                self.ready_node(node_of(pod)).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Cancels the downloads and installations that an interrupted command has posted for these volumes.
-    pub(super) async fn cancel_stale_tasks(
-        &self,
-        node: &str,
-        volumes: &[Volume],
-    ) -> anyhow::Result<()> {
-        for (id, task) in task::tasks(&self.ready_node(node).await?) {
-            let is_stale = !matches!(task.action, Action::Backup { .. } | Action::Retire { .. });
-            if is_stale
-                && volumes
-                    .iter()
-                    .any(|volume| task.action.volumes().contains(&volume.name))
-            {
-                task::remove(&self.client, node, &id).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn delete_pod(&self, pod: &Pod, is_forced: bool) -> anyhow::Result<()> {
-        let options = DeleteOptions {
-            grace_period_seconds: is_forced.then_some(0),
-            ..DeleteOptions::uid(pod::uid(pod))
-        };
-        match self
-            .client
-            .delete::<Pod>(Some(pod::namespace(pod)), pod::name(pod), &options)
-            .await
-        {
-            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
-            _ => Ok(()),
-        }
-    }
-
     /// From here on, a failure leaves the Pods stopped. A volume's node and path are immutable, so `replacements` are created anew.
     pub(super) async fn commit(
         &self,
         hold: &mut Hold,
         replacements: Vec<PersistentVolume>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), HoldError> {
         (hold.record.is_committed, hold.record.replacements) = (true, replacements);
         self.save(hold).await?;
         if !hold.record.replacements.is_empty() {
-            self.console.note("note: the PersistentVolume is replaced, so its claim may get the event ClaimLost, which is harmless");
+            self.dialog.note("note: the PersistentVolume is replaced, so its claim may get the event ClaimLost, which is harmless");
         }
         self.replace_volumes(hold).await
     }
 
-    async fn replace_volumes(&self, hold: &mut Hold) -> anyhow::Result<()> {
+    async fn replace_volumes(&self, hold: &mut Hold) -> Result<(), HoldError> {
         for wanted in &hold.record.replacements {
             let name = wanted.metadata.name.as_deref().unwrap_or_default();
             let location = |volume: &PersistentVolume| {
@@ -454,10 +352,10 @@ impl Operator {
     }
 
     /// Lets the Pods start, and returns the volumes.
-    pub(super) async fn release(&self, hold: &mut Hold) -> anyhow::Result<Vec<Volume>> {
+    pub(super) async fn release(&self, hold: &mut Hold) -> Result<Vec<Volume>, HoldError> {
         self.save(hold).await?;
         for claim in hold.claims() {
-            self.remove_reader(&claim).await?;
+            remove_reader(&self.client, &self.dialog, &claim).await?;
         }
 
         self.heartbeat.stop();
@@ -490,7 +388,7 @@ impl Operator {
                 {
                     None => drop(self.client.create(&bare).await?),
                     Some(old) if pod::is_being_deleted(&old) => {
-                        self.ready_node(node_of(&old)).await?;
+                        ready_node(&self.client, node_of(&old)).await?;
                         changes.wait().await;
                     }
                     Some(_) => break,
@@ -507,71 +405,20 @@ impl Operator {
         Ok(volumes)
     }
 
-    /// Ends the hold, and waits until a Pod runs again.
-    pub(super) async fn start_pods(&self, mut hold: Hold) -> anyhow::Result<()> {
-        let volumes = self.release(&mut hold).await?;
-        if !hold.record.had_pods {
-            return Ok(());
-        }
-        let (began, mut deleted) = (Instant::now(), Vec::new());
-        let mut changes = Waiter::of::<Pod>(&self.client, Some(&hold.record.namespace), None);
-        loop {
-            self.phase("starting Pods");
-            let mut pods = self.pods(&hold.record.namespace).await?;
-            pods.retain(|pod| uses_any(pod, &volumes) && !pod::is_being_deleted(pod));
-            let misplaced = Vec::from_iter(pods.iter().filter(|pod| is_misplaced(pod, &volumes)));
-            if misplaced.is_empty() && pods.iter().any(|pod| pod::phase(pod) == "Running") {
-                break;
-            }
-            if began.elapsed() > START_TIMEOUT || deleted.len() > MAX_MISPLACED {
-                let (name, namespace) = (&hold.record.claims[0], &hold.record.namespace);
-                self.console.note(&format!(
-                    "warning: the data is in place, but no Pod runs on it yet; see `{}`",
-                    command!("sampan why pvc/{} -n {}", name, namespace)
-                ));
-                break;
-            }
-            for pod in &misplaced {
-                self.delete_pod(pod, true).await?;
-            }
-            deleted.extend(misplaced.first().map(|pod| pod::uid(pod).to_owned()));
-            changes.wait().await;
-        }
-        Ok(())
-    }
-
-    /// Before the hold ends, or a replicated volume would follow these Pods.
-    pub(super) async fn delete_misplaced_pods(&self, volume: &Volume) -> anyhow::Result<()> {
-        let volumes = std::slice::from_ref(volume);
-        for pod in self.pods(&volume.claim.namespace).await? {
-            if uses_any(&pod, volumes) && is_misplaced(&pod, volumes) {
-                self.delete_pod(&pod, true).await?;
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) async fn abandon_hold(&self) {
+    pub(super) async fn abandon(&self) {
         self.heartbeat.stop();
         let Some(mut hold) = self.hold.lock().take() else {
             return;
         };
         match !hold.record.is_committed && self.release(&mut hold).await.is_ok() {
             true => self
-                .console
+                .dialog
                 .note("no data was replaced; the Pods start again"),
             false => self
-                .console
+                .dialog
                 .note("the Pods stay stopped: run the command again to finish it"),
         }
     }
-}
-
-/// Whether the Pod was scheduled while its volumes were still elsewhere, and a controller would replace it.
-fn is_misplaced(pod: &Pod, volumes: &[Volume]) -> bool {
-    !node_of(pod).is_empty()
-        && has_controller(pod)
-        && volumes.iter().all(|volume| volume.node != node_of(pod))
 }
 
 fn is_retained(volume: &PersistentVolume) -> bool {

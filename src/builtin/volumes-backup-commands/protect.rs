@@ -8,10 +8,10 @@ use sampan_client::{ObjectKey, Recorder};
 use sampan_message::command;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::task::Action;
-use sampan_volumes_backup_core::update::record::{ImageRecord, Update, UpdateKind};
+use sampan_volumes_backup_core::update::record::{Update, UpdateKind};
 use sampan_volumes_backup_core::update::{has_opted_out, max_pause, warn_unprotected};
 
-use crate::Operator;
+use crate::{Cluster, Dialog, Tasks};
 
 /// A node gives up after a minute, unless another command's task comes first.
 const TIMEOUT: Duration = Duration::from_secs(70);
@@ -29,123 +29,118 @@ pub enum Protection {
     Unknown,
 }
 
-impl Operator {
-    /// The volumes of these claims that get a snapshot before an update, and why others do not although they have not opted out.
-    pub async fn protectable(&self, claims: &[ObjectKey]) -> (Vec<Volume>, Vec<String>) {
-        let mut volumes = Vec::new();
-        let mut obstacles = BTreeSet::new();
-        for claim in claims {
-            match self.protected_volume(claim).await {
-                Ok(volume) => volumes.extend(volume),
-                Err(error) => drop(obstacles.insert(format!("{error:#}"))),
-            }
+/// The volumes of these claims that get a snapshot before an update, and why others do not although they have not opted out.
+pub async fn protectable(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    claims: &[ObjectKey],
+) -> (Vec<Volume>, Vec<String>) {
+    let mut volumes = Vec::new();
+    let mut obstacles = BTreeSet::new();
+    for claim in claims {
+        match protected_volume(cluster, tasks, claim).await {
+            Ok(volume) => volumes.extend(volume),
+            Err(error) => drop(obstacles.insert(format!("{error:#}"))),
         }
-        (volumes, Vec::from_iter(obstacles))
     }
+    (volumes, Vec::from_iter(obstacles))
+}
 
-    async fn protected_volume(&self, key: &ObjectKey) -> anyhow::Result<Option<Volume>> {
-        if self
-            .claim(key)
-            .await?
-            .is_none_or(|claim| has_opted_out(&claim))
+async fn protected_volume(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    key: &ObjectKey,
+) -> anyhow::Result<Option<Volume>> {
+    if cluster
+        .claim(key)
+        .await?
+        .is_none_or(|claim| has_opted_out(&claim))
+    {
+        return Ok(None);
+    }
+    let volume = cluster.volume_of(key).await?;
+    max_pause(&volume).with_context(|| {
+        format!(
+            "snapshots before updates are off; `{}` turns them on",
+            command!("sampan backup setup --before-updates=true")
+        )
+    })?;
+    // This shows that its node is up, and new enough.
+    tasks.image_record(&volume).await?;
+    Ok(Some(volume))
+}
+
+/// Returns why some volumes have no snapshot.
+pub async fn protect(tasks: &Tasks, volumes: &[Volume], update: &Update) -> Vec<String> {
+    match tokio::time::timeout(TIMEOUT, snapshot_update(tasks, volumes, update)).await {
+        Ok(taken) => taken.unwrap_or_else(|error| vec![format!("{error:#}")]),
+        Err(_) => {
+            tasks.cancel().await;
+            vec!["the snapshot takes over a minute".to_owned()]
+        }
+    }
+}
+
+/// What an undo would make of the update that [`protect`] has just recorded without a failure.
+pub async fn protection(tasks: &Tasks, volumes: &[Volume], id: &str) -> Protection {
+    let mut weakest = Protection::Whole;
+    for volume in volumes {
+        let history = tasks.image_record(volume).await.unwrap_or_default();
+        let found = history.updates.iter().find(|update| update.id == id);
+        weakest = weakest.max(match found {
+            None => Protection::Unknown,
+            Some(update) if update.kind == UpdateKind::Rollback => Protection::Rollback,
+            Some(update) if update.attempt.is_first() => Protection::Whole,
+            Some(_) => Protection::LaterAttempt,
+        });
+    }
+    weakest
+}
+
+/// Has `sampan status` show an update that goes on although some of these claims have no snapshot. Opt-outs get no warning.
+pub async fn report_unprotected(cluster: &Cluster, claims: &[ObjectKey], reasons: &[String]) {
+    let recorder = Recorder::new(cluster.client.clone(), "volume-backup", "");
+    for claim in claims.iter().filter(|_| !reasons.is_empty()) {
+        if cluster
+            .volume_of(claim)
+            .await
+            .is_ok_and(|volume| max_pause(&volume).is_some())
         {
-            return Ok(None);
+            warn_unprotected(&recorder, claim, &reasons.join("; "));
+            // One problem is enough for one update.
+            return;
         }
-        let volume = self.volume_of(key).await?;
-        max_pause(&volume).with_context(|| {
-            format!(
-                "snapshots before updates are off; `{}` turns them on",
-                command!("sampan backup setup --before-updates=true")
-            )
-        })?;
-        // This shows that its node is up, and new enough.
-        self.image_record(&volume).await?;
-        Ok(Some(volume))
     }
+}
 
-    pub(super) async fn image_record(&self, volume: &Volume) -> anyhow::Result<ImageRecord> {
-        let action = Action::ListUpdates {
-            volume: volume.name.clone(),
+/// Takes back [`protect`] for the update of this ID, which has not run. Returns whether all nodes have done so.
+pub async fn withdraw(tasks: &Tasks, dialog: &Dialog, volumes: &[Volume], id: &str) -> bool {
+    let update = Update {
+        id: id.to_owned(),
+        kind: UpdateKind::Withdrawn,
+        ..Update::default()
+    };
+    let failures = protect(tasks, volumes, &update).await;
+    for failure in &failures {
+        dialog.note(&format!("the update may stay recorded: {failure}"));
+    }
+    failures.is_empty()
+}
+
+/// The volumes of each node are of one instant. Returns why some have no snapshot.
+pub(super) async fn snapshot_update(
+    tasks: &Tasks,
+    volumes: &[Volume],
+    update: &Update,
+) -> anyhow::Result<Vec<String>> {
+    let mut failures = Vec::new();
+    for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
+        let own = volumes.iter().filter(|volume| volume.node == *node);
+        let action = Action::SnapshotUpdate {
+            volumes: own.map(|volume| volume.name.clone()).collect(),
+            update: update.clone(),
         };
-        self.run(&volume.node, action)
-            .await?
-            .history
-            .context("the node reports no updates")
+        failures.extend(tasks.run(node, action).await?.unprotected);
     }
-
-    /// Returns why some volumes have no snapshot.
-    pub async fn protect(&self, volumes: &[Volume], update: &Update) -> Vec<String> {
-        match tokio::time::timeout(TIMEOUT, self.snapshot_update(volumes, update)).await {
-            Ok(taken) => taken.unwrap_or_else(|error| vec![format!("{error:#}")]),
-            Err(_) => {
-                self.abandon().await;
-                vec!["the snapshot takes over a minute".to_owned()]
-            }
-        }
-    }
-
-    /// What an undo would make of the update that [`Self::protect`] has just recorded without a failure.
-    pub async fn protection(&self, volumes: &[Volume], id: &str) -> Protection {
-        let mut weakest = Protection::Whole;
-        for volume in volumes {
-            let history = self.image_record(volume).await.unwrap_or_default();
-            let found = history.updates.iter().find(|update| update.id == id);
-            weakest = weakest.max(match found {
-                None => Protection::Unknown,
-                Some(update) if update.kind == UpdateKind::Rollback => Protection::Rollback,
-                Some(update) if update.attempt.is_first() => Protection::Whole,
-                Some(_) => Protection::LaterAttempt,
-            });
-        }
-        weakest
-    }
-
-    /// Has `sampan status` show an update that goes on although some of these claims have no snapshot. Opt-outs get no warning.
-    pub async fn report_unprotected(&self, claims: &[ObjectKey], reasons: &[String]) {
-        let recorder = Recorder::new(self.client.clone(), "volume-backup", "");
-        for claim in claims.iter().filter(|_| !reasons.is_empty()) {
-            if self
-                .volume_of(claim)
-                .await
-                .is_ok_and(|volume| max_pause(&volume).is_some())
-            {
-                warn_unprotected(&recorder, claim, &reasons.join("; "));
-                // One problem is enough for one update.
-                return;
-            }
-        }
-    }
-
-    /// Takes back [`Self::protect`] for the update of this ID, which has not run. Returns whether all nodes have done so.
-    pub async fn withdraw(&self, volumes: &[Volume], id: &str) -> bool {
-        let update = Update {
-            id: id.to_owned(),
-            kind: UpdateKind::Withdrawn,
-            ..Update::default()
-        };
-        let failures = self.protect(volumes, &update).await;
-        for failure in &failures {
-            self.console
-                .note(&format!("the update may stay recorded: {failure}"));
-        }
-        failures.is_empty()
-    }
-
-    /// The volumes of each node are of one instant. Returns why some have no snapshot.
-    pub(super) async fn snapshot_update(
-        &self,
-        volumes: &[Volume],
-        update: &Update,
-    ) -> anyhow::Result<Vec<String>> {
-        let mut failures = Vec::new();
-        for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
-            let own = volumes.iter().filter(|volume| volume.node == *node);
-            let action = Action::SnapshotUpdate {
-                volumes: own.map(|volume| volume.name.clone()).collect(),
-                update: update.clone(),
-            };
-            failures.extend(self.run(node, action).await?.unprotected);
-        }
-        Ok(failures)
-    }
+    Ok(failures)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
-use sampan_client::{ObjectKey, optional, pod};
+use sampan_client::{Client, ObjectKey, optional, pod};
 use sampan_message::{Title, command};
 use sampan_types::backup::Consistency;
 use sampan_types::keys;
@@ -17,248 +17,294 @@ use sampan_volumes_backup_core::task::{self, Action, Destination};
 use sampan_volumes_backup_core::{Volume, group_of, uses_any};
 use sampan_volumes_backup_repository::restic::Restic;
 
+use crate::backup::capture;
+use crate::choice::confirm_choice;
+use crate::hold::pods::Jobs;
 use crate::hold::{Hold, authored};
-use crate::{Operator, RestoredVolume, Selection, destination};
+use crate::install::install;
+use crate::replicated::switch_over;
+use crate::stop::{check_can_hold, stop_pods};
+use crate::users::describe_other_users;
+use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks, destination};
 
-impl Operator {
-    /// Moves a claim's volume together with the others of its Pods. `selection` applies if their node is dead.
-    pub async fn relocate(
-        &self,
-        claim: &ObjectKey,
-        to: &str,
-        selection: &Selection,
-    ) -> anyhow::Result<Vec<RestoredVolume>> {
-        let target = self
-            .client
-            .get_opt::<Node>(None, to)
-            .await?
-            .with_context(|| format!("there is no node {to}"))?;
-        let mut hold = self.resume(std::slice::from_ref(claim)).await?;
-        let pods = self.pods(&claim.namespace).await?;
-        let mut volumes = self.group(claim, &hold, &pods).await?;
-        volumes.retain(|volume| volume.node != to);
-        if volumes.is_empty() {
-            self.console.note(&format!(
-                "claim {} is on node {to} already",
-                Title::of(&claim.namespace, &claim.name)
-            ));
-            if hold.exists() {
-                self.start_pods(hold).await?;
-            }
-            return Ok(Vec::new());
+/// Moves a claim's volume together with the others of its Pods. `selection` applies if their node is dead.
+pub async fn relocate(
+    admin: &Admin,
+    claim: &ObjectKey,
+    to: &str,
+    selection: &Selection,
+    app: Option<&AppContents>,
+) -> anyhow::Result<Vec<RestoredVolume>> {
+    let Admin {
+        cluster,
+        tasks,
+        holds,
+        dialog,
+    } = admin;
+    let target = cluster
+        .client
+        .get_opt::<Node>(None, to)
+        .await?
+        .with_context(|| format!("there is no node {to}"))?;
+    let mut hold = holds.resume(std::slice::from_ref(claim)).await?;
+    let pods = cluster.pods(&claim.namespace).await?;
+    let mut volumes = group(cluster, claim, &hold, &pods).await?;
+    volumes.retain(|volume| volume.node != to);
+    if volumes.is_empty() {
+        dialog.note(&format!(
+            "claim {} is on node {to} already",
+            Title::of(&claim.namespace, &claim.name)
+        ));
+        if hold.exists() {
+            holds.start_pods(hold).await?;
         }
-        self.check_can_hold(&volumes).await?;
-        pods.iter()
-            .filter(|pod| uses_any(pod, &volumes))
-            .try_for_each(|pod| check_fits(pod, &target))?;
-        anyhow::ensure!(self.is_alive(to).await?, "node {to} is not ready");
-        let command = format!(
-            "sampan volume move {} -n {} --to {to}{}",
-            claim.name,
-            claim.namespace,
-            selection.options()
+        return Ok(Vec::new());
+    }
+    check_can_hold(cluster, &volumes).await?;
+    pods.iter()
+        .filter(|pod| uses_any(pod, &volumes))
+        .try_for_each(|pod| check_fits(pod, &target))?;
+    anyhow::ensure!(tasks.is_alive(to).await?, "node {to} is not ready");
+    let command = format!(
+        "sampan volume move {} -n {} --to {to}{}",
+        claim.name,
+        claim.namespace,
+        selection.options()
+    );
+    if volumes.iter().all(|volume| volume.replicated().is_some()) {
+        anyhow::ensure!(
+            selection.at.is_none(),
+            "a replicated volume moves with its present data; remove --at"
         );
-        if volumes.iter().all(|volume| volume.replicated().is_some()) {
-            anyhow::ensure!(
-                selection.at.is_none(),
-                "a replicated volume moves with its present data; remove --at"
-            );
-            return self.switch_over(hold, &volumes, to, &command).await;
-        }
-        // These follow their Pods.
-        volumes.retain(|volume| volume.replicated().is_none());
+        return switch_over(admin, hold, &volumes, to, &command, app).await;
+    }
+    // These follow their Pods.
+    volumes.retain(|volume| volume.replicated().is_none());
 
-        let mut dead = Vec::new();
-        for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
-            if !self.is_alive(node).await? {
-                dead.push(node.clone());
-            }
+    let mut dead = Vec::new();
+    for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
+        if !tasks.is_alive(node).await? {
+            dead.push(node.clone());
         }
-        // This also finds a repository that is down before any Pod is stopped.
-        let list = if dead.is_empty() {
-            Restic::list
-        } else {
-            Restic::list_verified
-        };
-        let copies = Copies {
-            unclaimed: self.unclaimed().await?,
-            ..Copies::default()
-        };
-        let copies = self.with_snapshots(copies, list).await?;
-        let MovePlan {
-            present,
-            lost: mut moving,
-        } = relocate::plan(&volumes, &dead, &copies, selection)?;
-        for (volume, source) in &moving {
-            for line in copies.alternatives(&volume.claim, Some(source)) {
-                self.console.note(&format!(
-                    "note: {line} to `{}`",
-                    command!("sampan volume restore")
-                ));
-            }
-            if selection.is_newest() {
-                self.confirm_choice(&copies.of_volume(&volume.name), &volume.claim, source)
-                    .await?;
-            }
+    }
+    // This also finds a repository that is down before any Pod is stopped.
+    let list = if dead.is_empty() {
+        Restic::list
+    } else {
+        Restic::list_verified
+    };
+    let copies = Copies {
+        unclaimed: cluster.unclaimed().await?,
+        ..Copies::default()
+    };
+    let copies = cluster.with_snapshots(copies, list).await?;
+    let MovePlan {
+        present,
+        lost: mut moving,
+    } = relocate::plan(&volumes, &dead, &copies, selection)?;
+    for (volume, source) in &moving {
+        for line in copies.alternatives(&volume.claim, Some(source)) {
+            dialog.note(&format!(
+                "note: {line} to `{}`",
+                command!("sampan volume restore")
+            ));
         }
-        self.confirm_loss(&moving, to).await?;
-        let (others, is_shared) = self.describe_other_users(&volumes).await?;
-        if !is_shared && !others.is_empty() {
-            self.console.note(others.trim_start());
+        if selection.is_newest() {
+            confirm_choice(
+                dialog,
+                &copies.of_volume(&volume.name),
+                &volume.claim,
+                source,
+                app,
+            )
+            .await?;
         }
-        if is_shared {
-            self.confirm(format!(
+    }
+    confirm_loss(dialog, &moving, to, app).await?;
+    let (others, is_shared) = describe_other_users(cluster, tasks, dialog, &volumes, app).await?;
+    if !is_shared && !others.is_empty() {
+        dialog.note(others.trim_start());
+    }
+    if is_shared {
+        dialog
+            .ask(format!(
                 "These apps stay where they are, and lose access to the data:{others}\nMove it?"
             ))
             .await?;
-        }
-
-        self.cancel_stale_tasks(to, &volumes).await?;
-        self.stop_pods(&mut hold, &volumes, &command, &dead).await?;
-        moving.extend(self.capture_stopped(&present).await?);
-        let placed = self.transfer(&mut hold, &moving, &[], &target).await?;
-        self.start_pods(hold).await?;
-        Ok(placed)
     }
 
-    /// The claim's volume, the others of its Pods, and those of an interrupted command.
-    async fn group(
-        &self,
-        claim: &ObjectKey,
-        hold: &Hold,
-        pods: &[Pod],
-    ) -> anyhow::Result<Vec<Volume>> {
-        let all = Vec::from_iter(self.volumes().await?.into_iter().map(|(volume, _)| volume));
-        let mut volumes = group_of(&self.volume_of(claim).await?, &all, pods);
-        let is_resumed = |volume: &&Volume| {
-            hold.claims().any(|claim| claim == volume.claim)
-                && volumes.iter().all(|other| other.name != volume.name)
-        };
-        volumes.extend(Vec::from_iter(all.iter().filter(is_resumed).cloned()));
-        Ok(volumes)
-    }
+    tasks.cancel_stale_tasks(to, &volumes).await?;
+    stop_pods(admin, &mut hold, &volumes, &command, &dead, Jobs::of(app)).await?;
+    moving.extend(capture_stopped(&cluster.client, tasks, &present).await?);
+    let placed = transfer(admin, &mut hold, &moving, &[], &target).await?;
+    holds.start_pods(hold).await?;
+    Ok(placed)
+}
 
-    /// Asks before the volumes of a dead node are given up for their snapshots.
-    pub(super) async fn confirm_loss(
-        &self,
-        lost: &[(Volume, Source)],
-        to: &str,
-    ) -> anyhow::Result<()> {
-        let Some((first, _)) = lost.first() else {
-            return Ok(());
-        };
-        let lines = lost
-            .iter()
-            .map(|(_, source)| format!("\n  {}", self.describe(source)));
-        self.confirm(format!(
-            "Node {} cannot provide the data. What was written there after this is left behind:{}\nStart on node {to} with that?",
-            first.node,
-            String::from_iter(lines)
-        ))
-        .await
-    }
+/// The claim's volume, the others of its Pods, and those of an interrupted command.
+async fn group(
+    cluster: &Cluster,
+    claim: &ObjectKey,
+    hold: &Hold,
+    pods: &[Pod],
+) -> anyhow::Result<Vec<Volume>> {
+    let all = Vec::from_iter(
+        cluster
+            .volumes()
+            .await?
+            .into_iter()
+            .map(|(volume, _)| volume),
+    );
+    let mut volumes = group_of(&cluster.volume_of(claim).await?, &all, pods);
+    let is_resumed = |volume: &&Volume| {
+        hold.claims().any(|claim| claim == volume.claim)
+            && volumes.iter().all(|other| other.name != volume.name)
+    };
+    volumes.extend(Vec::from_iter(all.iter().filter(is_resumed).cloned()));
+    Ok(volumes)
+}
 
-    /// Takes the last snapshots of volumes whose Pods have ended.
-    pub(super) async fn capture_stopped(
-        &self,
-        volumes: &[Volume],
-    ) -> anyhow::Result<Vec<(Volume, Source)>> {
-        let mut sources = Vec::new();
-        for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
-            let group = Vec::from_iter(
-                volumes
-                    .iter()
-                    .filter(|volume| volume.node == *node)
-                    .cloned(),
-            );
-            let captured = self.capture(&group, &[]).await?;
-            for volume in group {
-                let mut snapshots = captured.iter().map(|captured| &captured.snapshot);
-                let snapshot = snapshots.find(|snapshot| {
-                    snapshot.volume == volume.name && snapshot.consistency == Consistency::Stopped
-                });
-                let snapshot = snapshot.with_context(|| {
-                    format!(
-                        "something still writes to claim {}",
-                        Title::of_key(&volume.claim_name())
-                    )
-                })?;
-                sources.push((volume, Source::whole(snapshot.clone())));
-            }
-        }
-        Ok(sources)
-    }
+/// Asks before the volumes of a dead node are given up for their snapshots.
+pub(super) async fn confirm_loss(
+    dialog: &Dialog,
+    lost: &[(Volume, Source)],
+    to: &str,
+    app: Option<&AppContents>,
+) -> anyhow::Result<()> {
+    let Some((first, _)) = lost.first() else {
+        return Ok(());
+    };
+    let lines = lost
+        .iter()
+        .map(|(_, source)| format!("\n  {}", dialog.describe(source, app)));
+    dialog.ask(format!(
+        "Node {} cannot provide the data. What was written there after this is left behind:{}\nStart on node {to} with that?",
+        first.node,
+        String::from_iter(lines)
+    ))
+    .await
+}
 
-    /// Restores the volumes on the target, and makes their PersistentVolumes refer to it. So do those of the `shared`
-    /// directories, which it has already.
-    pub(super) async fn transfer(
-        &self,
-        hold: &mut Hold,
-        moving: &[(Volume, Source)],
-        shared: &[Volume],
-        target: &Node,
-    ) -> anyhow::Result<Vec<RestoredVolume>> {
-        let to = target.metadata.name.as_deref().unwrap_or_default();
-        for (volume, source) in moving {
-            self.fetch(to, &moving_destination(volume), source).await?;
-        }
-        // Only a recorded hold tells the next run that the files in the owner's directories are this one's.
-        if moving.iter().any(|(volume, _)| volume.is_static) {
-            self.commit(hold, Vec::new()).await?;
-        }
-        let mut placed = Vec::new();
-        let mut replacements = Vec::new();
-        for (volume, source) in moving {
-            let installed = self
-                .install(to, &moving_destination(volume), source)
-                .await?;
-            // Anew, for its hold and its latest status.
-            let present = self.volume_of(&volume.claim).await?;
-            replacements.push(if volume.is_static {
-                moved_static(&present, target)?
-            } else {
-                moved(&present.object, target, &installed.path)?
+/// Takes the last snapshots of volumes whose Pods have ended.
+pub(super) async fn capture_stopped(
+    client: &Client,
+    tasks: &Tasks,
+    volumes: &[Volume],
+) -> anyhow::Result<Vec<(Volume, Source)>> {
+    let mut sources = Vec::new();
+    for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
+        let group = Vec::from_iter(
+            volumes
+                .iter()
+                .filter(|volume| volume.node == *node)
+                .cloned(),
+        );
+        let captured = capture(client, tasks, &group, &[]).await?;
+        for volume in group {
+            let mut snapshots = captured.iter().map(|captured| &captured.snapshot);
+            let snapshot = snapshots.find(|snapshot| {
+                snapshot.volume == volume.name && snapshot.consistency == Consistency::Stopped
             });
-            placed.push(installed);
+            let snapshot = snapshot.with_context(|| {
+                format!(
+                    "something still writes to claim {}",
+                    Title::of_key(&volume.claim_name())
+                )
+            })?;
+            sources.push((volume, Source::whole(snapshot.clone())));
         }
-        for volume in shared {
-            replacements.push(moved_static(&self.volume_of(&volume.claim).await?, target)?);
-        }
-        self.commit(hold, replacements).await?;
-        for ((volume, _), installed) in moving.iter().zip(&mut placed) {
-            installed.replaced = Some(if volume.is_static {
-                format!("{}:{}", volume.node, volume.path.display())
-            } else {
-                self.retire(&volume.node, volume).await?
-            });
-        }
-        Ok(placed)
     }
+    Ok(sources)
+}
 
-    /// Has the node that a volume has left move its directory aside, and returns where to.
-    pub(super) async fn retire(&self, node: &str, volume: &Volume) -> anyhow::Result<String> {
-        // It waits on the Node until the machine returns.
-        let retire = Action::Retire {
-            volume: volume.name.clone(),
-            path: volume.path.clone(),
-        };
-        optional(task::submit(&self.client, node, retire, true).await)?;
-        // Other users must not start on the directory before it has gone.
-        let has_users = self
-            .hold
-            .lock()
-            .as_ref()
-            .is_some_and(|hold| hold.has_paths_on(node));
-        if has_users && let Err(error) = self.sync_with(node, volume).await {
-            self.console.note(&format!(
-                "warning: other apps may start on the old copy: {error:#}"
-            ));
-        }
-        Ok(format!(
-            "{node}:{}",
-            volume.path.with_file_name(REPLACED).display()
-        ))
+/// Restores the volumes on the target, and makes their PersistentVolumes refer to it. So do those of the `shared`
+/// directories, which it has already.
+pub(super) async fn transfer(
+    admin: &Admin,
+    hold: &mut Hold,
+    moving: &[(Volume, Source)],
+    shared: &[Volume],
+    target: &Node,
+) -> anyhow::Result<Vec<RestoredVolume>> {
+    let Admin {
+        cluster,
+        tasks,
+        holds,
+        dialog,
+    } = admin;
+    let to = target.metadata.name.as_deref().unwrap_or_default();
+    for (volume, source) in moving {
+        tasks.fetch(to, &moving_destination(volume), source).await?;
     }
+    // Only a recorded hold tells the next run that the files in the owner's directories are this one's.
+    if moving.iter().any(|(volume, _)| volume.is_static) {
+        holds.commit(hold, Vec::new()).await?;
+    }
+    let mut placed = Vec::new();
+    let mut replacements = Vec::new();
+    for (volume, source) in moving {
+        let installed = install(
+            &cluster.client,
+            tasks,
+            dialog,
+            to,
+            &moving_destination(volume),
+            source,
+            None,
+        )
+        .await?;
+        // Anew, for its hold and its latest status.
+        let present = cluster.volume_of(&volume.claim).await?;
+        replacements.push(if volume.is_static {
+            moved_static(&present, target)?
+        } else {
+            moved(&present.object, target, &installed.path)?
+        });
+        placed.push(installed);
+    }
+    for volume in shared {
+        replacements.push(moved_static(
+            &cluster.volume_of(&volume.claim).await?,
+            target,
+        )?);
+    }
+    holds.commit(hold, replacements).await?;
+    for ((volume, _), installed) in moving.iter().zip(&mut placed) {
+        installed.replaced = Some(if volume.is_static {
+            format!("{}:{}", volume.node, volume.path.display())
+        } else {
+            retire(&cluster.client, tasks, dialog, hold, &volume.node, volume).await?
+        });
+    }
+    Ok(placed)
+}
+
+/// Has the node that a volume has left move its directory aside, and returns where to.
+pub(super) async fn retire(
+    client: &Client,
+    tasks: &Tasks,
+    dialog: &Dialog,
+    hold: &Hold,
+    node: &str,
+    volume: &Volume,
+) -> anyhow::Result<String> {
+    // It waits on the Node until the machine returns.
+    let retire = Action::Retire {
+        volume: volume.name.clone(),
+        path: volume.path.clone(),
+    };
+    optional(task::submit(client, node, retire, true).await)?;
+    // Other users must not start on the directory before it has gone.
+    let has_users = hold.has_paths_on(node);
+    if has_users && let Err(error) = tasks.sync_with(node, volume).await {
+        dialog.note(&format!(
+            "warning: other apps may start on the old copy: {error:#}"
+        ));
+    }
+    Ok(format!(
+        "{node}:{}",
+        volume.path.with_file_name(REPLACED).display()
+    ))
 }
 
 /// Catches the usual reasons for which the Pod would not start there.

@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use sampan_api::json::Json as _;
-use sampan_client::{DeleteOptions, Patch, Waiter, optional};
+use sampan_client::{Client, DeleteOptions, Patch, Waiter, optional};
 use sampan_message::command;
 use sampan_types::app::workload_of;
 use sampan_volumes_backup_core::update::workload::{has_ended, is_top};
 use sampan_volumes_backup_core::workloads::target;
 use serde_json::{Value, json};
 
-use crate::{AppContents, Operator};
+use crate::{AppContents, Cluster, Dialog};
 
 const READY_TIMEOUT: Duration = Duration::from_mins(10);
 /// As `kubectl rollout restart` sets it.
@@ -62,80 +62,81 @@ fn pods_of<'a>(workload: &Value, objects: &'a [Value]) -> Vec<&'a Value> {
         .collect()
 }
 
-impl Operator {
-    /// Replaces the Pods, and waits until the new ones are ready. The controllers go on if this is interrupted.
-    pub async fn restart_app(&self, app: &AppContents) -> anyhow::Result<()> {
-        let namespace = &app.app.namespace;
-        let before = self.workloads(namespace).await?;
-        let own = before
-            .iter()
-            .filter(|object| is_top(object) && app.workloads.contains(&workload_of(object)));
+/// Replaces the Pods, and waits until the new ones are ready. The controllers go on if this is interrupted.
+pub async fn restart_app(
+    cluster: &Cluster,
+    dialog: &Dialog,
+    app: &AppContents,
+) -> anyhow::Result<()> {
+    let namespace = &app.app.namespace;
+    let before = cluster.workloads(namespace).await?;
+    let own = before
+        .iter()
+        .filter(|object| is_top(object) && app.workloads.contains(&workload_of(object)));
 
-        let mut pending = Vec::new();
-        for workload in own {
-            let old = pods_of(workload, &before);
-            match method(workload) {
-                Method::Skip(reason) => {
-                    self.console.note(&format!(
-                        "{} is not restarted, because {reason}",
-                        workload_of(workload)
-                    ));
-                    continue;
-                }
-                Method::RollOut => {
-                    let annotations = json!({RESTARTED_AT: Timestamp::now()});
-                    let patch = Patch::Merge(
-                        json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}),
-                    );
-                    let target = target(workload.text("kind"), namespace, Some(workload.name()))?;
-                    self.client.patch_raw(&target, &patch).await?;
-                    // A StatefulSet's rollout waits for a Pod that is not ready, which is what a restart is for.
-                    let stuck = old
-                        .iter()
-                        .filter(|pod| workload["kind"] == "StatefulSet" && !pod.is_ready());
-                    self.delete_pods(&Vec::from_iter(stuck.copied())).await?;
-                }
-                Method::DeletePods => self.delete_pods(&old).await?,
+    let mut pending = Vec::new();
+    for workload in own {
+        let old = pods_of(workload, &before);
+        match method(workload) {
+            Method::Skip(reason) => {
+                dialog.note(&format!(
+                    "{} is not restarted, because {reason}",
+                    workload_of(workload)
+                ));
+                continue;
             }
-            pending.push((workload, old));
+            Method::RollOut => {
+                let annotations = json!({RESTARTED_AT: Timestamp::now()});
+                let patch = Patch::Merge(
+                    json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}),
+                );
+                let target = target(workload.text("kind"), namespace, Some(workload.name()))?;
+                cluster.client.patch_raw(&target, &patch).await?;
+                // A StatefulSet's rollout waits for a Pod that is not ready, which is what a restart is for.
+                let stuck = old
+                    .iter()
+                    .filter(|pod| workload["kind"] == "StatefulSet" && !pod.is_ready());
+                delete_pods(&cluster.client, &Vec::from_iter(stuck.copied())).await?;
+            }
+            Method::DeletePods => delete_pods(&cluster.client, &old).await?,
         }
-        anyhow::ensure!(!pending.is_empty(), "{} has nothing to restart", app.app);
+        pending.push((workload, old));
+    }
+    anyhow::ensure!(!pending.is_empty(), "{} has nothing to restart", app.app);
 
-        let began = Instant::now();
-        let mut changes = Waiter::new(&self.client, target("Pod", namespace, None)?);
-        loop {
-            let now = self.workloads(namespace).await?;
-            pending.retain(|(workload, old)| {
-                let mut all = now.iter();
-                let present =
-                    all.find(|other| other["metadata"]["uid"] == workload["metadata"]["uid"]);
-                present.is_some_and(|present| !is_restarted(present, &pods_of(present, &now), old))
-            });
-            let Some((workload, _)) = pending.first() else {
-                return Ok(());
-            };
-            anyhow::ensure!(
-                began.elapsed() < READY_TIMEOUT,
-                "{} is not ready after 10 minutes; see `{}`",
-                workload_of(workload),
-                command!("sampan why {} -n {}", workload_of(workload), namespace)
-            );
-            self.phase(&format!("restarting {}", workload_of(workload)));
-            changes.wait().await;
+    let began = Instant::now();
+    let mut changes = Waiter::new(&cluster.client, target("Pod", namespace, None)?);
+    loop {
+        let now = cluster.workloads(namespace).await?;
+        pending.retain(|(workload, old)| {
+            let mut all = now.iter();
+            let present = all.find(|other| other["metadata"]["uid"] == workload["metadata"]["uid"]);
+            present.is_some_and(|present| !is_restarted(present, &pods_of(present, &now), old))
+        });
+        let Some((workload, _)) = pending.first() else {
+            return Ok(());
+        };
+        anyhow::ensure!(
+            began.elapsed() < READY_TIMEOUT,
+            "{} is not ready after 10 minutes; see `{}`",
+            workload_of(workload),
+            command!("sampan why {} -n {}", workload_of(workload), namespace)
+        );
+        dialog.phase(&format!("restarting {}", workload_of(workload)));
+        changes.wait().await;
+    }
+}
+
+async fn delete_pods(client: &Client, pods: &[&Value]) -> anyhow::Result<()> {
+    for pod in pods {
+        let target = target("Pod", pod.namespace(), Some(pod.name()))?;
+        let options = DeleteOptions::uid(pod.text("metadata.uid"));
+        match optional(client.delete_raw(&target, &options).await) {
+            Err(error) if error.is_conflict() => {}
+            deleted => drop(deleted?),
         }
     }
-
-    async fn delete_pods(&self, pods: &[&Value]) -> anyhow::Result<()> {
-        for pod in pods {
-            let target = target("Pod", pod.namespace(), Some(pod.name()))?;
-            let options = DeleteOptions::uid(pod.text("metadata.uid"));
-            match optional(self.client.delete_raw(&target, &options).await) {
-                Err(error) if error.is_conflict() => {}
-                deleted => drop(deleted?),
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use sampan_diagnose::{Kind, Source};
 use sampan_types::app::App;
 use sampan_updates::WaitingUpdate;
 use sampan_util::text::one_line;
-use sampan_volumes_backup_commands::{AppContents, Operator};
+use sampan_volumes_backup_commands::{Admin, AppContents};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::workloads::list_kind;
@@ -68,13 +68,13 @@ pub(super) struct Row<'a> {
 
 /// An empty namespace stands for all.
 pub(super) async fn rows<'a>(
-    operator: &Operator,
+    admin: &Admin,
     transport: HttpsTransport,
     namespace: &str,
     apps: &'a [AppContents],
 ) -> anyhow::Result<Vec<Row<'a>>> {
     let all = ListParams::default();
-    let list = |kind| list_kind(operator.client(), kind, namespace, &all);
+    let list = |kind| list_kind(&admin.cluster.client, kind, namespace, &all);
     let mut routes = Vec::new();
     for kind in ROUTE_KINDS {
         routes.extend(sampan_client::optional(list(kind).await)?.unwrap_or_default());
@@ -83,7 +83,7 @@ pub(super) async fn rows<'a>(
     let pod_metrics = pod_metrics(&transport, namespace).await;
     let source = Source::over(transport, "", None, DIAGNOSIS_TIMEOUT);
     let problems = source.overview(namespace).await.list;
-    let updates = sampan_updates::waiting(operator.client()).await;
+    let updates = sampan_updates::waiting(&admin.cluster.client).await;
     let updates = updates.unwrap_or_else(|error| {
         print::warn(format_args!(
             "sampan: warning: cannot tell which apps have an update: {error}"
@@ -93,7 +93,7 @@ pub(super) async fn rows<'a>(
     let facts = Facts {
         updates,
         states: problems.is_complete.then_some(problems.apps),
-        volumes: operator.volumes().await?,
+        volumes: admin.cluster.volumes().await?,
         pods: list("Pod").await?,
         services: list("Service").await?,
         routes,

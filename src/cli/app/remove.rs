@@ -16,7 +16,7 @@ use sampan_config::Settings;
 use sampan_data_dir::Scratch;
 use sampan_message::Title;
 use sampan_util::disk;
-use sampan_volumes_backup_commands::{AppContents, Operator};
+use sampan_volumes_backup_commands::{self as data, Admin, AppContents};
 use sampan_volumes_backup_core::plan::apps::LookupError;
 use sampan_volumes_backup_core::plan::removal::space::{ALLOW_DATA_LOSS, Backups};
 use sampan_volumes_backup_core::plan::removal::{RemovalPlan, StoredCluster};
@@ -106,7 +106,7 @@ fn earlier_files(
 }
 
 pub(super) struct Removal<'a> {
-    pub(super) operator: &'a Operator,
+    pub(super) admin: &'a Admin,
     pub(super) settings: &'a Settings,
     pub(super) matches: &'a ArgMatches,
 }
@@ -114,7 +114,7 @@ pub(super) struct Removal<'a> {
 impl Removal<'_> {
     /// Returns the lines of the summary. An empty namespace stands for all.
     pub(super) async fn run(&self, name: &str, namespace: &str) -> anyhow::Result<Vec<String>> {
-        let policy = Config::load(self.operator.client()).await?.policy();
+        let policy = Config::load(&self.admin.cluster.client).await?.policy();
         let (backups, snapshot_days) = match policy {
             None => (Backups::NotSetUp, None),
             Some(_) if self.matches.get_flag(NO_BACKUP) => (Backups::Skipped, None),
@@ -130,12 +130,21 @@ impl Removal<'_> {
         if present.remaining(&plan) == 0 {
             anyhow::bail!(report::nothing_left(&plan, begun.as_deref()));
         }
-        let check_space = || self.operator.check_trash_space(&plan, backups, allows_loss);
+        let check_space = || {
+            data::check_trash_space(
+                &self.admin.cluster,
+                &self.admin.tasks,
+                &plan,
+                backups,
+                allows_loss,
+            )
+        };
         let evicted = check_space().await.context("nothing was changed")?;
         if backs_up {
-            self.operator.targets(&plan.app, &[]).await?;
+            data::targets(&self.admin.cluster, &self.admin.dialog, &plan.app, &[]).await?;
         }
-        self.operator
+        self.admin
+            .dialog
             .ask(report::question(&plan, &evicted, backs_up, begun.is_some()))
             .await?;
 
@@ -155,11 +164,19 @@ impl Removal<'_> {
             snapshot_days,
         };
         // Before anything goes, because a power cut leaves no time for it.
-        self.operator.note(&format!(
+        self.admin.dialog.note(&format!(
             "If this is interrupted, run it again, or bring {title} back with `{}`.",
             report::restore_command(&plan, &file)
         ));
-        let removed = self.operator.remove(&plan, backups, allows_loss).await;
+        let removed = data::remove(
+            &self.admin.cluster,
+            &self.admin.tasks,
+            &self.admin.dialog,
+            &plan,
+            backups,
+            allows_loss,
+        )
+        .await;
         removed.with_context(|| format!("{title} is only partly removed"))?;
         Ok(way_back.lines(Timestamp::now()))
     }
@@ -188,7 +205,13 @@ impl Removal<'_> {
             let Ok(app) = earlier.find_app(exact_name, namespace) else {
                 continue;
             };
-            let shared = self.operator.shared_by_path(&app).await?;
+            let shared = data::shared_by_path(
+                &self.admin.cluster,
+                &self.admin.tasks,
+                &self.admin.dialog,
+                &app,
+            )
+            .await?;
             if let Ok(plan) = earlier.plan(&app.app, &shared)
                 && present.continues(&plan, &shared)
             {
@@ -198,7 +221,13 @@ impl Removal<'_> {
         }
 
         let app = found?;
-        let shared = self.operator.shared_by_path(&app).await?;
+        let shared = data::shared_by_path(
+            &self.admin.cluster,
+            &self.admin.tasks,
+            &self.admin.dialog,
+            &app,
+        )
+        .await?;
         Ok((present.plan(&app.app, &shared)?, None))
     }
 
@@ -206,16 +235,26 @@ impl Removal<'_> {
     async fn back_up(&self, plan: &RemovalPlan, uses_repository: bool) -> anyhow::Result<PathBuf> {
         let failed = || format!("the backup failed (--{NO_BACKUP} goes on without it)");
         if uses_repository {
-            self.operator
-                .back_up_for_removal(plan)
-                .await
-                .with_context(failed)?;
+            data::back_up_for_removal(
+                &self.admin.cluster,
+                &self.admin.tasks,
+                &self.admin.dialog,
+                plan,
+            )
+            .await
+            .with_context(failed)?;
             await_branch(self.settings).await.with_context(failed)?;
         }
 
         // The question and the upload may have taken hours.
         let backup = ClusterBackup::take(self.settings).await?;
-        let shared = self.operator.shared_by_path(&plan.app).await?;
+        let shared = data::shared_by_path(
+            &self.admin.cluster,
+            &self.admin.tasks,
+            &self.admin.dialog,
+            &plan.app,
+        )
+        .await?;
         anyhow::ensure!(
             backup.cluster.plan(&plan.app.app, &shared)?.is_same(plan),
             "the app has changed meanwhile; run this again"

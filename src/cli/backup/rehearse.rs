@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command};
 use sampan_config::Settings;
-use sampan_volumes_backup_commands::{Console as _, Operator};
+use sampan_volumes_backup_commands::{Admin, Console as _};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::snapshot::{self, CLUSTER};
 use sampan_volumes_backup_repository::control::Control;
@@ -139,9 +139,10 @@ async fn of_cluster(
         repository.password = owner_password(&client).await?;
     }
 
-    let operator = Operator::new(client, settings.clone(), Arc::new(Terminal::new(false)));
-    warn_of_uncovered(&operator, None).await?;
-    let volumes = operator
+    let admin = Admin::new(client, settings.clone(), Arc::new(Terminal::new(false)));
+    warn_of_uncovered(&admin, None).await?;
+    let volumes = admin
+        .cluster
         .volumes()
         .await?
         .into_iter()

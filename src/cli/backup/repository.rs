@@ -11,7 +11,7 @@ use sampan_client::Client;
 use sampan_config::{Settings, units};
 use sampan_message::command;
 use sampan_types::backup::{ClusterJob, Policy};
-use sampan_volumes_backup_commands::Operator;
+use sampan_volumes_backup_commands::{self as data, Admin};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::snapshot::CLUSTER;
 use sampan_volumes_backup_repository::config::Config;
@@ -289,15 +289,15 @@ _ => error,
     }
 
     let terminal = Arc::new(Terminal::new(false));
-    let operator = Operator::new(client, settings.clone(), terminal.clone());
+    let admin = Admin::new(client, settings.clone(), terminal.clone());
     if matches.contains_id(REPOSITORY) {
-        let warnings = operator.probe_repository().await;
+        let warnings = data::probe_repository(&admin.cluster, &admin.tasks).await;
         terminal.clear();
         for warning in warnings.context("the repository is set up, but could not be tested")? {
             print::warn(format_args!("sampan: warning: {warning}"));
         }
     }
-    warn_of_uncovered(&operator, None).await
+    warn_of_uncovered(&admin, None).await
 }
 
 /// A failure leaves the first repository set up.

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_config::Settings;
 use sampan_message::{Title, command};
-use sampan_volumes_backup_commands::{Console as _, Operator, SavedNamespace};
+use sampan_volumes_backup_commands::{self as data, Admin, Console as _, SavedNamespace};
 use sampan_volumes_backup_core::plan::titles::VolumeTitles;
 use sampan_volumes_backup_core::snapshot::{self, CLUSTER};
 use sampan_volumes_backup_repository::{cluster, owner_password};
@@ -26,7 +26,7 @@ pub(super) async fn run(
         repository::client(settings)?,
         Arc::new(Terminal::new(matches.get_flag(super::YES))),
     );
-    let operator = Operator::new(client.clone(), settings.clone(), terminal.clone());
+    let admin = Admin::new(client.clone(), settings.clone(), terminal.clone());
 
     let (saved, origin) = if let Some(file) = matches.get_one::<PathBuf>(FILE) {
         let origin = file.display().to_string();
@@ -37,7 +37,7 @@ pub(super) async fn run(
             origin,
         )
     } else {
-        let restic = operator.restic().await.with_context(|| {
+        let restic = admin.cluster.restic().await.with_context(|| {
             format!(
                 "without a repository, name a file of `{}`",
                 command!("sampan backup list")
@@ -77,7 +77,7 @@ pub(super) async fn run(
         &of_kind("Namespace"),
     ));
     Title::set_home(name);
-    let restored = operator.restore_namespace(&saved, &origin).await;
+    let restored = data::restore_namespace(&admin, &saved, &origin).await;
     terminal.clear();
     let restored = restored?;
     match restored.objects {

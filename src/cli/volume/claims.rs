@@ -6,7 +6,7 @@ use sampan_client::ObjectKey;
 use sampan_compose::convert::{claim_of_directory, names};
 use sampan_diagnose::kind::check_name;
 use sampan_message::command;
-use sampan_volumes_backup_commands::Operator;
+use sampan_volumes_backup_commands::{self as data, Admin};
 use sampan_volumes_backup_core::plan::titles::{TitleMatch, VolumeTitles, absolute};
 
 use crate::{print, style};
@@ -27,18 +27,22 @@ pub(crate) fn compose_claim(directory: &Path, text: &str) -> String {
 
 /// The claims of these names, sorted. Messages use the titles from now on.
 pub(crate) async fn resolve(
-    operator: &Operator,
+    admin: &Admin,
     texts: &[&String],
     namespace: Option<&str>,
 ) -> anyhow::Result<Vec<ObjectKey>> {
-    let mut titles = operator.volume_titles().await?;
+    let mut titles = admin.cluster.volume_titles().await?;
     let mut claims = Vec::new();
     for text in texts {
         let text = text.strip_prefix("pvc/").unwrap_or(text);
         let literal = ObjectKey::new(namespace.unwrap_or("default"), text);
         let is_name = check_name(text).is_ok();
         claims.push(match titles.find(text, namespace, &working_dir())? {
-            Some(TitleMatch::Likely(_)) if is_name && operator.has_copies(&literal).await? => {
+            Some(TitleMatch::Likely(_))
+                if is_name
+                    && data::has_copies(&admin.cluster, &admin.tasks, &admin.dialog, &literal)
+                        .await? =>
+            {
                 literal
             }
             Some(TitleMatch::Exact(claim) | TitleMatch::Likely(claim)) => claim,

@@ -44,6 +44,7 @@ mod user;
 mod versions;
 mod web_ports;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ use sampan_client::{Client, HttpsTransport};
 use sampan_config::Settings;
 use sampan_diagnose::{LocalNode, Source};
 use sampan_util::text::printable;
-use sampan_volumes_backup_commands::{AppContents, Console, Operator};
+use sampan_volumes_backup_commands::{Admin, AppContents, Console};
 use sampan_volumes_backup_core::task::Progress;
 
 use self::error::Result;
@@ -87,25 +88,28 @@ pub struct Session {
     project_name: String,
     namespace: String,
     /// Also has the API client, which repeats requests while the link is down.
-    operator: Operator,
+    admin: Admin,
     console: Arc<dyn Console>,
     /// The name under which `run` has created objects.
     one_off: OnceLock<String>,
+    /// Whether this command has changed images or data by an undo.
+    has_undone: AtomicBool,
 }
 
 impl Session {
-    pub fn operator(&self) -> &Operator {
-        &self.operator
+    pub fn admin(&self) -> &Admin {
+        &self.admin
     }
 
     pub fn new(access: ClusterAccess, project_name: &str, console: Arc<dyn Console>) -> Self {
         let client = Client::new(Arc::new(access.transport.clone()));
-        let operator = Operator::new(client, access.settings.clone(), Arc::clone(&console));
+        let admin = Admin::new(client, access.settings.clone(), Arc::clone(&console));
         Self {
             access,
             project_name: project_name.to_owned(),
             namespace: crate::convert::names::namespace(project_name),
-            operator: operator.without_questions(),
+            admin,
+            has_undone: AtomicBool::default(),
             console,
             one_off: OnceLock::new(),
         }
@@ -122,7 +126,7 @@ impl Session {
     /// Lets Pods start again that a failed or interrupted copy has stopped, and ends the Pod of `run`.
     pub async fn abandon(&self) {
         self.end_run().await;
-        self.operator.abandon().await;
+        self.admin.abandon().await;
     }
 
     fn note(&self, text: &str) {

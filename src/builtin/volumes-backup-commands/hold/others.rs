@@ -3,22 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use anyhow::Context as _;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::{ObjectKey, Patch, Waiter, optional, pod};
 use sampan_kubelet::volumes::path_hold;
 use sampan_types::keys;
-use sampan_volumes::claims_in_use;
-use sampan_volumes_backup_core::overlap::Overlap;
-use sampan_volumes_backup_core::plan::protection::check_survives;
-use sampan_volumes_backup_core::plan::users::Mount;
 use sampan_volumes_backup_core::{Volume, task};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{Hold, node_of};
-use crate::{OlderNode, Operator};
+use super::{Hold, HoldError, Holds, node_of};
+use crate::node::ready_node;
 
 /// What a hold has done to the other users of its volumes, and has to take back.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -47,103 +42,14 @@ impl Hold {
     }
 }
 
-impl Operator {
-    /// Returns when those Pods have ended. The ones that replace them wait.
-    pub(super) async fn stop_other_users(
-        &self,
-        hold: &mut Hold,
-        volumes: &[Volume],
-        reason: &str,
-    ) -> anyhow::Result<()> {
-        let mut pods = BTreeSet::new();
-        // A Pod may have started before its path was held, so this repeats until it finds no further path.
-        let mut enforced = BTreeSet::new();
-        loop {
-            let count = enforced.len();
-            let found = self.users_of(volumes).await?;
-            for user in found.iter().flat_map(|(_, users)| users) {
-                if let Overlap::HostMount(mount_point) = &user.overlap {
-                    anyhow::bail!(
-                        "{} uses the volume through the host's mount at {}, which would stay on the old copy; stop that app and unmount it first",
-                        user.mount.app,
-                        mount_point.display()
-                    );
-                }
-            }
-
-            // A Pod that has a held claim stops and waits with that.
-            let is_held = |mount: &Mount| {
-                volumes
-                    .iter()
-                    .any(|held| mount.claim.as_ref() == Some(&held.claim))
-            };
-            let mounts = found
-                .iter()
-                .flat_map(|(_, users)| users)
-                .map(|user| &user.mount);
-            let own = BTreeSet::from_iter(
-                mounts
-                    .filter(|mount| is_held(mount))
-                    .filter_map(|mount| mount.pod.clone()),
-            );
-
-            for (volume, mut users) in found {
-                users.retain(|user| {
-                    user.must_stop()
-                        && !is_held(&user.mount)
-                        && user.mount.pod.as_ref().is_none_or(|pod| !own.contains(pod))
-                });
-                for mount in users.into_iter().map(|user| user.mount) {
-                    if enforced.insert((
-                        volume.node.clone(),
-                        mount.source.clone(),
-                        mount.pod.is_some(),
-                    )) {
-                        match self.hold_path(hold, &volume, mount.source, reason).await {
-                            Err(error) if error.is::<OlderNode>() && mount.pod.is_none() => {}
-                            held => held.with_context(|| {
-                                format!(
-                                    "cannot keep {} off the volume, so stop it first",
-                                    mount.app
-                                )
-                            })?,
-                        }
-                    }
-                    pods.extend(mount.pod);
-                }
-            }
-            if enforced.len() == count {
-                break;
-            }
-        }
-
-        let mut running = Vec::new();
-        for key in pods {
-            let found = self
-                .client
-                .get_opt::<Pod>(key.namespace(), &key.name)
-                .await?;
-            if let Some(pod) = found.filter(|pod| !node_of(pod).is_empty()) {
-                self.check_can_stop(&pod).await?;
-                running.push(pod);
-            }
-        }
-        for pod in &running {
-            self.stop_other_pod(hold, pod).await?;
-        }
-        for pod in &running {
-            self.wait_until_ended(pod).await?;
-        }
-        Ok(())
-    }
-
-    async fn hold_path(
+impl Holds {
+    pub(crate) async fn hold_path(
         &self,
         hold: &mut Hold,
         volume: &Volume,
         path: PathBuf,
         reason: &str,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), HoldError> {
         let paths = hold
             .record
             .others
@@ -159,29 +65,30 @@ impl Operator {
             json!({hold.path_annotation(): value}),
         )
         .await?;
-        self.sync_with(&volume.node, volume).await
+        Ok(())
     }
 
-    async fn check_can_stop(&self, pod: &Pod) -> anyhow::Result<()> {
-        anyhow::ensure!(
-            owner(pod, "Node").is_none(),
-            "the static Pod {} uses the volume; first move its manifest away",
-            pod::name(pod)
-        );
-        for key in claims_in_use(pod) {
-            if let Some(claim) = self.claim(&key).await? {
-                check_survives(&claim, false)?;
-            }
+    /// Returns when they have ended.
+    pub(crate) async fn stop_other_pods(
+        &self,
+        hold: &mut Hold,
+        pods: &[Pod],
+    ) -> Result<(), HoldError> {
+        for pod in pods {
+            self.stop_other_pod(hold, pod).await?;
+        }
+        for pod in pods {
+            self.wait_until_ended(pod).await?;
         }
         Ok(())
     }
 
-    async fn stop_other_pod(&self, hold: &mut Hold, pod: &Pod) -> anyhow::Result<()> {
+    async fn stop_other_pod(&self, hold: &mut Hold, pod: &Pod) -> Result<(), HoldError> {
         if pod::is_being_deleted(pod) {
             return Ok(());
         }
         let namespace = pod::namespace(pod);
-        self.console.note(&format!(
+        self.dialog.note(&format!(
             "stopping Pod {namespace}/{} until the data is in place",
             pod::name(pod)
         ));
@@ -198,14 +105,14 @@ impl Operator {
         hold: &mut Hold,
         namespace: &str,
         job: &str,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), HoldError> {
         let jobs = &mut hold.record.others.jobs;
         jobs.insert((namespace.to_owned(), job.to_owned()));
         self.save(hold).await?;
         self.suspend_job(namespace, job, true).await
     }
 
-    async fn wait_until_ended(&self, pod: &Pod) -> anyhow::Result<()> {
+    async fn wait_until_ended(&self, pod: &Pod) -> Result<(), HoldError> {
         let key = ObjectKey::of(&pod.metadata);
         let mut changes = Waiter::of::<Pod>(&self.client, key.namespace(), Some(&key.name));
         let still_runs = |live: Pod| {
@@ -217,14 +124,14 @@ impl Operator {
             .await?
             .is_some_and(still_runs)
         {
-            self.phase("stopping Pods");
-            self.ready_node(node_of(pod)).await?;
+            self.dialog.phase("stopping Pods");
+            ready_node(&self.client, node_of(pod)).await?;
             changes.wait().await;
         }
         Ok(())
     }
 
-    pub(super) async fn release_other_users(&self, hold: &Hold) -> anyhow::Result<()> {
+    pub(super) async fn release_other_users(&self, hold: &Hold) -> Result<(), HoldError> {
         for node in hold.record.others.paths.keys() {
             optional(task::patch(&self.client, node, json!({hold.path_annotation(): null})).await)?;
         }
@@ -239,7 +146,7 @@ impl Operator {
         namespace: &str,
         name: &str,
         is_suspended: bool,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), HoldError> {
         let patch = Patch::Merge(json!({"spec": {"suspend": is_suspended}}));
         optional(
             self.client
@@ -251,7 +158,7 @@ impl Operator {
 }
 
 /// The name of the Pod's owner of this kind.
-fn owner<'a>(pod: &'a Pod, kind: &str) -> Option<&'a str> {
+pub(crate) fn owner<'a>(pod: &'a Pod, kind: &str) -> Option<&'a str> {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     Some(&owners.find(|owner| owner.kind == kind)?.name)
 }

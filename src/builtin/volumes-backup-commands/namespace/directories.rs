@@ -6,7 +6,7 @@
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use sampan_api::json::Json as _;
 use sampan_client::nodes::is_ready;
-use sampan_client::{ObjectKey, Resource as _, Waiter};
+use sampan_client::{Client, ObjectKey, Resource as _, Waiter};
 use sampan_message::command;
 use sampan_types::backup::{RECOVER_IN_USE, RECOVER_LATEST, Status};
 use sampan_types::keys;
@@ -16,14 +16,14 @@ use sampan_volumes_backup_core::{Volume, annotate};
 use sampan_volumes_backup_repository::config::Config;
 use serde_json::json;
 
-use crate::Operator;
+use crate::Dialog;
 
 /// Marks the static volumes of claims that are about to be created, and returns their names.
 pub(super) async fn mark(
-    operator: &Operator,
+    client: &Client,
+    dialog: &Dialog,
     claims: &[&SavedObject],
 ) -> anyhow::Result<Vec<String>> {
-    let client = operator.client();
     let is_set_up = Config::load(client).await?.policy().is_some();
     let volumes = Volume::list(client).await?;
     let mut marked = Vec::new();
@@ -40,7 +40,7 @@ pub(super) async fn mark(
         if !is_set_up
             || Frequency::of(&PersistentVolumeClaim::from_tree(&claim.saved)?).0 == Frequency::Never
         {
-            operator.note(&format!(
+            dialog.note(&format!(
                 "warning: {} is not backed up, so the app gets what is there now, even if that is empty",
                 volume.path.display()
             ));
@@ -64,10 +64,10 @@ pub(super) async fn mark(
 
 /// Waits for the first attempt at each of these volumes, and reports it. Returns why the Pods of some still wait.
 pub(super) async fn await_recovery(
-    operator: &Operator,
+    client: &Client,
+    dialog: &Dialog,
     names: &[String],
 ) -> anyhow::Result<Vec<String>> {
-    let client = operator.client();
     let mut errors = Vec::new();
     for name in names {
         let mut changes = Waiter::of::<PersistentVolume>(client, None, Some(name));
@@ -76,8 +76,8 @@ pub(super) async fn await_recovery(
             let status = volume.status();
             let node = client.get_opt::<Node>(None, &volume.node).await?;
             match (volume.recovery(), &status.error) {
-                (None, _) => report(operator, &volume, &status),
-                (Some(RECOVER_IN_USE), error) => operator.note(&format!(
+                (None, _) => report(dialog, &volume, &status),
+                (Some(RECOVER_IN_USE), error) => dialog.note(&format!(
                     "warning: {path} has files, and is kept. Its backups are paused: {}",
                     error
                         .clone()
@@ -91,7 +91,7 @@ pub(super) async fn await_recovery(
                     volume.node
                 )),
                 (Some(_), None) => {
-                    operator.phase(&format!("checking or restoring {path}"));
+                    dialog.phase(&format!("checking or restoring {path}"));
                     changes.wait().await;
                     continue;
                 }
@@ -102,15 +102,15 @@ pub(super) async fn await_recovery(
     Ok(errors)
 }
 
-fn report(operator: &Operator, volume: &Volume, status: &Status) {
+fn report(dialog: &Dialog, volume: &Volume, status: &Status) {
     let path = volume.path.display();
     if status.recovered_from.is_some() {
-        operator.note(&format!(
+        dialog.note(&format!(
             "{path} had no data, and is restored from its last snapshot"
         ));
     }
     if let Some(newer) = &status.newer_snapshot {
         let advice = newer.advice(&volume.claim.namespace, &volume.claim.name);
-        operator.note(&format!("warning: {path}: {advice}"));
+        dialog.note(&format!("warning: {path}: {advice}"));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use sampan_client::Client;
 use sampan_replication::host::REPLICAS;
 use sampan_types::replicated::ReplicatedVolume;
 use sampan_volumes_backup_core::Volume;
@@ -12,51 +13,50 @@ use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::task::Action;
 
 use super::goes_to_trash;
-use crate::Operator;
+use crate::{Cluster, Tasks};
 
-impl Operator {
-    /// The claims whose volumes the trash would delete at once. Fails if that could lose data, unless the owner allows it.
-    pub async fn check_trash_space(
-        &self,
-        plan: &RemovalPlan,
-        backups: Backups,
-        allows_loss: bool,
-    ) -> anyhow::Result<BTreeSet<String>> {
-        let mut volumes = self.volumes().await?;
-        volumes.retain(|(volume, _)| goes_to_trash(plan, &volume.claim));
-        let mut endangered = Vec::new();
-        for (volume, frequency) in volumes {
-            for (node, path) in self.disks_of(&volume).await? {
-                let error = match self.run(&node, Action::CheckTrashSpace { path }).await {
-                    Ok(outcome) if !outcome.is_nearly_full => continue,
-                    Ok(_) => None,
-                    Err(error) => Some(format!("{error:#}")),
-                };
-                endangered.push(EndangeredVolume {
-                    claim: volume.claim.name.clone(),
-                    node,
-                    has_opted_out: frequency == Frequency::Never,
-                    error,
-                });
-            }
+/// The claims whose volumes the trash would delete at once. Fails if that could lose data, unless the owner allows it.
+pub async fn check_trash_space(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    plan: &RemovalPlan,
+    backups: Backups,
+    allows_loss: bool,
+) -> anyhow::Result<BTreeSet<String>> {
+    let mut volumes = cluster.volumes().await?;
+    volumes.retain(|(volume, _)| goes_to_trash(plan, &volume.claim));
+    let mut endangered = Vec::new();
+    for (volume, frequency) in volumes {
+        for (node, path) in disks_of(&cluster.client, &volume).await? {
+            let error = match tasks.run(&node, Action::CheckTrashSpace { path }).await {
+                Ok(outcome) if !outcome.is_nearly_full => continue,
+                Ok(_) => None,
+                Err(error) => Some(format!("{error:#}")),
+            };
+            endangered.push(EndangeredVolume {
+                claim: volume.claim.name.clone(),
+                node,
+                has_opted_out: frequency == Frequency::Never,
+                error,
+            });
         }
-
-        if !allows_loss {
-            space::check(&endangered, backups)?;
-        }
-        endangered.retain(|volume| volume.error.is_none());
-        Ok(endangered.into_iter().map(|volume| volume.claim).collect())
     }
 
-    /// Each node that has the volume's data, with its path there. One full disk deletes both copies of a replicated volume.
-    async fn disks_of(&self, volume: &Volume) -> anyhow::Result<Vec<(String, PathBuf)>> {
-        let Some(name) = volume.replicated() else {
-            return Ok(vec![(volume.node.clone(), volume.path.clone())]);
-        };
-        let replicated: ReplicatedVolume = self.client.get(None, name).await?;
-        let state = replicated.state().into_iter();
-        let nodes = state.flat_map(|state| state.assignment.nodes());
-        let link = Path::new(REPLICAS).join(name);
-        Ok(nodes.map(|node| (node.to_owned(), link.clone())).collect())
+    if !allows_loss {
+        space::check(&endangered, backups)?;
     }
+    endangered.retain(|volume| volume.error.is_none());
+    Ok(endangered.into_iter().map(|volume| volume.claim).collect())
+}
+
+/// Each node that has the volume's data, with its path there. One full disk deletes both copies of a replicated volume.
+async fn disks_of(client: &Client, volume: &Volume) -> anyhow::Result<Vec<(String, PathBuf)>> {
+    let Some(name) = volume.replicated() else {
+        return Ok(vec![(volume.node.clone(), volume.path.clone())]);
+    };
+    let replicated: ReplicatedVolume = client.get(None, name).await?;
+    let state = replicated.state().into_iter();
+    let nodes = state.flat_map(|state| state.assignment.nodes());
+    let link = Path::new(REPLICAS).join(name);
+    Ok(nodes.map(|node| (node.to_owned(), link.clone())).collect())
 }

@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use sampan_client::Waiter;
+use sampan_client::{Client, Waiter};
 use sampan_message::command;
 use sampan_types::backup::{ClusterJob, NAME};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_repository::NAMESPACE;
 use sampan_volumes_backup_repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST};
 
-use crate::{Operator, RestoredVolume};
+use crate::backup::{back_up, back_up_exchanged};
+use crate::{Cluster, Dialog, RestoredVolume, Tasks};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
 
@@ -24,71 +25,79 @@ pub(crate) enum BackupError {
     TimedOut,
 }
 
-impl Operator {
-    /// Backs up the cluster with its earlier images, and then the restored volumes. A failure is a warning.
-    pub async fn back_up_undone(&self, restored: &[RestoredVolume]) {
-        if let Err(error) = self.back_up_cluster().await {
-            self.console.note(&format!(
-                "warning: the cluster's last backup still has the undone images, so run `{}`: {error}",
-                command!("sampan backup")
-            ));
-        }
-        if let Err(error) = self.back_up_exchanged(restored, false).await {
-            self.console.note(&format!(
-                "warning: the restored data has no new snapshot yet: {error:#}"
-            ));
-        }
+/// Backs up the cluster with its earlier images, and then the restored volumes. A failure is a warning.
+pub async fn back_up_undone(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    dialog: &Dialog,
+    restored: &[RestoredVolume],
+) {
+    if let Err(error) = back_up_cluster(&cluster.client, dialog).await {
+        dialog.note(&format!(
+            "warning: the cluster's last backup still has the undone images, so run `{}`: {error}",
+            command!("sampan backup")
+        ));
     }
+    if let Err(error) = back_up_exchanged(cluster, tasks, dialog, restored, false).await {
+        dialog.note(&format!(
+            "warning: the restored data has no new snapshot yet: {error:#}"
+        ));
+    }
+}
 
-    /// Takes the backups that an interrupted undo of these volumes has left out.
-    pub(super) async fn back_up_if_undone(&self, volumes: Vec<Volume>) -> anyhow::Result<()> {
-        if volumes.is_empty() {
+/// Takes the backups that an interrupted undo of these volumes has left out.
+pub(super) async fn back_up_if_undone(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    dialog: &Dialog,
+    volumes: Vec<Volume>,
+) -> anyhow::Result<()> {
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    back_up_undone(cluster, tasks, dialog, &[]).await;
+    let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
+    for error in back_up(cluster, tasks, &claims).await?.1 {
+        dialog.note(&format!("warning: {error}"));
+    }
+    Ok(())
+}
+
+/// After an update, because a restore of the cluster would otherwise bring back the old images. A failure is a warning.
+pub async fn request_cluster_backup(client: &Client, dialog: &Dialog) {
+    if let Err(error) = Config::request_backup(client).await {
+        dialog.note(&format!(
+            "warning: the cluster's last backup has the old images, so run `{}`: {error}",
+            command!("sampan backup")
+        ));
+    }
+}
+
+/// The leader takes the backup, since this command may run on another machine.
+pub(crate) async fn back_up_cluster(client: &Client, dialog: &Dialog) -> Result<(), BackupError> {
+    let before = Config::load(client).await?;
+    if before.policy().is_none() {
+        return Ok(());
+    }
+    let earlier = before.status(ClusterJob::Backup);
+    Config::request_backup(client).await?;
+
+    let began = Instant::now();
+    let mut changes = Waiter::of::<ConfigMap>(client, Some(NAMESPACE), Some(NAME));
+    while began.elapsed() < TIMEOUT {
+        dialog.phase("backing up the cluster");
+        let config = Config::load(client).await?;
+        if config.text(SERVED_REQUEST) == config.text(BACKUP_REQUEST) {
             return Ok(());
         }
-        self.back_up_undone(&[]).await;
-        let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
-        for error in self.back_up(&claims).await?.1 {
-            self.console.note(&format!("warning: {error}"));
+        // The cause of an earlier failure may be gone.
+        let status = config.status(ClusterJob::Backup);
+        if status != earlier
+            && let Some(error) = status.error
+        {
+            return Err(BackupError::Failed(error));
         }
-        Ok(())
+        changes.wait().await;
     }
-
-    /// After an update, because a restore of the cluster would otherwise bring back the old images. A failure is a warning.
-    pub async fn request_cluster_backup(&self) {
-        if let Err(error) = Config::request_backup(&self.client).await {
-            self.console.note(&format!(
-                "warning: the cluster's last backup has the old images, so run `{}`: {error}",
-                command!("sampan backup")
-            ));
-        }
-    }
-
-    /// The leader takes the backup, since this command may run on another machine.
-    pub(crate) async fn back_up_cluster(&self) -> Result<(), BackupError> {
-        let before = Config::load(&self.client).await?;
-        if before.policy().is_none() {
-            return Ok(());
-        }
-        let earlier = before.status(ClusterJob::Backup);
-        Config::request_backup(&self.client).await?;
-
-        let began = Instant::now();
-        let mut changes = Waiter::of::<ConfigMap>(&self.client, Some(NAMESPACE), Some(NAME));
-        while began.elapsed() < TIMEOUT {
-            self.phase("backing up the cluster");
-            let config = Config::load(&self.client).await?;
-            if config.text(SERVED_REQUEST) == config.text(BACKUP_REQUEST) {
-                return Ok(());
-            }
-            // The cause of an earlier failure may be gone.
-            let status = config.status(ClusterJob::Backup);
-            if status != earlier
-                && let Some(error) = status.error
-            {
-                return Err(BackupError::Failed(error));
-            }
-            changes.wait().await;
-        }
-        Err(BackupError::TimedOut)
-    }
+    Err(BackupError::TimedOut)
 }

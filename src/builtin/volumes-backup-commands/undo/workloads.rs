@@ -3,18 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Node;
 use sampan_api::json::Json as _;
-use sampan_client::{DeleteOptions, ListParams, Patch, Propagation};
+use sampan_client::{Client, DeleteOptions, ListParams, Patch, Propagation};
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::backup::PROTECTED;
 use sampan_util::text::bounded;
 use sampan_volumes_backup_core::update::undo::{UndoError, UndoPlan, UndoSubject};
 use sampan_volumes_backup_core::update::workload::{self, KINDS, is_top};
-use sampan_volumes_backup_core::workloads::{self, target};
+use sampan_volumes_backup_core::workloads::target;
 use serde_json::{Value, json};
 
-use crate::Operator;
+use crate::{Cluster, Dialog};
 
 const MANAGER: &str = "sampan-undo";
 const MAX_OWNER_BYTES: usize = 320;
@@ -171,116 +170,93 @@ fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
     }
 }
 
-impl Operator {
-    /// The workloads and Pods of a namespace, or of all if that is empty.
-    pub(crate) async fn workloads(&self, namespace: &str) -> anyhow::Result<Vec<Value>> {
-        Ok(workloads::list(&self.client, namespace).await?)
-    }
-
-    pub(crate) async fn list_json(
-        &self,
-        kind: &str,
-        namespace: &str,
-        params: &ListParams,
-    ) -> anyhow::Result<Vec<Value>> {
-        Ok(workloads::list_kind(&self.client, kind, namespace, params).await?)
-    }
-
-    pub(super) async fn nodes_not_ready(&self) -> Result<BTreeSet<String>, sampan_client::Error> {
-        let nodes: Vec<Node> = self.client.list(None, &ListParams::default()).await?;
-        let dead = nodes
-            .into_iter()
-            .filter(|node| !sampan_client::nodes::is_ready(node));
-        Ok(dead.filter_map(|node| node.metadata.name).collect())
-    }
-
-    /// Returns once nothing is left that would start a new image.
-    pub(super) async fn revert_workloads(
-        &self,
-        namespace: &str,
-        plan: &UndoPlan,
-    ) -> anyhow::Result<()> {
-        self.phase("bringing back the images");
-        let began = Instant::now();
-        loop {
-            let mut unsettled = None;
-            let objects = self.workloads(namespace).await?;
-            for object in &objects {
-                if let Some(step) = next_step(plan, object) {
-                    self.take_step(object, step).await?;
-                    unsettled = Some(workload_of(object));
-                }
+/// Returns once nothing is left that would start a new image.
+pub(super) async fn revert_workloads(
+    cluster: &Cluster,
+    dialog: &Dialog,
+    namespace: &str,
+    plan: &UndoPlan,
+) -> anyhow::Result<()> {
+    dialog.phase("bringing back the images");
+    let began = Instant::now();
+    loop {
+        let mut unsettled = None;
+        let objects = cluster.workloads(namespace).await?;
+        for object in &objects {
+            if let Some(step) = next_step(plan, object) {
+                take_step(&cluster.client, object, step).await?;
+                unsettled = Some(workload_of(object));
             }
-            let Some(name) = unsettled else { break };
-            // A node that has died since the plan may come back, as after a power cut.
-            if let Err(dead) = check_nodes(plan, &objects, &self.nodes_not_ready().await?) {
-                self.phase(&format!("waiting: {dead}"));
-                anyhow::ensure!(began.elapsed() < TIMEOUT, dead);
-            }
-            anyhow::ensure!(
-                began.elapsed() < TIMEOUT,
-                "{name} still has the new image; suspend the tool that applies it"
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
+        let Some(name) = unsettled else { break };
+        // A node that has died since the plan may come back, as after a power cut.
+        if let Err(dead) = check_nodes(plan, &objects, &cluster.nodes_not_ready().await?) {
+            dialog.phase(&format!("waiting: {dead}"));
+            anyhow::ensure!(began.elapsed() < TIMEOUT, dead);
+        }
+        anyhow::ensure!(
+            began.elapsed() < TIMEOUT,
+            "{name} still has the new image; suspend the tool that applies it"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 
-        for job in &plan.jobs {
-            match self
-                .client
-                .create_raw(&target("Job", namespace, None)?, job.clone())
+    for job in &plan.jobs {
+        match cluster
+            .client
+            .create_raw(&target("Job", namespace, None)?, job.clone())
+            .await
+        {
+            Err(error) if !error.is_already_exists() => return Err(error.into()),
+            _ => {}
+        }
+    }
+
+    // A later problem must not be blamed on this update.
+    let announced = ListParams::fields(format!("reason={PROTECTED}"));
+    for event in cluster.list_json("Event", namespace, &announced).await? {
+        let about = format!(
+            "{}/{}",
+            event.text("involvedObject.kind"),
+            event.text("involvedObject.name")
+        );
+        let mut keys = plan.updates.values().flat_map(|update| update.after.keys());
+        if keys.any(|key| workload::of_key(key) == about) {
+            take_step(&cluster.client, &event, Step::Delete).await?;
+        }
+    }
+    Ok(())
+}
+
+/// An object that has changed meanwhile is left to the next round.
+async fn take_step(client: &Client, object: &Value, step: Step) -> anyhow::Result<()> {
+    let target = target(object.text("kind"), object.namespace(), Some(object.name()))?;
+    let written = match step {
+        Step::Patch(spec) => {
+            let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion")});
+            let patch = Patch::Merge(json!({"metadata": metadata, "spec": spec}));
+            client
+                .with_field_manager(MANAGER)
+                .patch_raw(&target, &patch)
                 .await
-            {
-                Err(error) if !error.is_already_exists() => return Err(error.into()),
-                _ => {}
-            }
+                .map(drop)
         }
-
-        // A later problem must not be blamed on this update.
-        let announced = ListParams::fields(format!("reason={PROTECTED}"));
-        for event in self.list_json("Event", namespace, &announced).await? {
-            let about = format!(
-                "{}/{}",
-                event.text("involvedObject.kind"),
-                event.text("involvedObject.name")
-            );
-            let mut keys = plan.updates.values().flat_map(|update| update.after.keys());
-            if keys.any(|key| workload::of_key(key) == about) {
-                self.take_step(&event, Step::Delete).await?;
-            }
+        Step::Disown(others) => {
+            let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion"), "managedFields": others});
+            client
+                .patch_raw(&target, &Patch::Merge(json!({"metadata": metadata})))
+                .await
+                .map(drop)
         }
-        Ok(())
-    }
-
-    /// An object that has changed meanwhile is left to the next round.
-    async fn take_step(&self, object: &Value, step: Step) -> anyhow::Result<()> {
-        let target = target(object.text("kind"), object.namespace(), Some(object.name()))?;
-        let written = match step {
-            Step::Patch(spec) => {
-                let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion")});
-                let patch = Patch::Merge(json!({"metadata": metadata, "spec": spec}));
-                self.client
-                    .with_field_manager(MANAGER)
-                    .patch_raw(&target, &patch)
-                    .await
-                    .map(drop)
-            }
-            Step::Disown(others) => {
-                let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion"), "managedFields": others});
-                self.client
-                    .patch_raw(&target, &Patch::Merge(json!({"metadata": metadata})))
-                    .await
-                    .map(drop)
-            }
-            Step::Delete => {
-                let options = DeleteOptions::uid(object.text("metadata.uid"))
-                    .propagation(Propagation::Background);
-                self.client.delete_raw(&target, &options).await.map(drop)
-            }
-            Step::Wait => Ok(()),
-        };
-        match written {
-            Err(error) if error.is_conflict() || error.is_not_found() => Ok(()),
-            written => Ok(written?),
+        Step::Delete => {
+            let options = DeleteOptions::uid(object.text("metadata.uid"))
+                .propagation(Propagation::Background);
+            client.delete_raw(&target, &options).await.map(drop)
         }
+        Step::Wait => Ok(()),
+    };
+    match written {
+        Err(error) if error.is_conflict() || error.is_not_found() => Ok(()),
+        written => Ok(written?),
     }
 }

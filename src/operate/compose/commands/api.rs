@@ -53,14 +53,14 @@ pub(super) fn target(
 impl Session {
     pub(super) async fn get(&self, kind: &str, name: &str) -> Result<Option<Value>, Error> {
         let target = target(kind, Some(&self.namespace), Some(name))?;
-        let found = optional(self.operator.client().get_raw(&target).await)?;
+        let found = optional(self.admin.cluster.client.get_raw(&target).await)?;
         found.map(|object| decode(&object)).transpose()
     }
 
     /// Wakes a loop that waits for this object.
     pub(super) fn waiter(&self, kind: &str, name: &str) -> Result<Waiter, Error> {
         let target = target(kind, Some(&self.namespace), Some(name))?;
-        Ok(Waiter::new(self.operator.client(), target))
+        Ok(Waiter::new(&self.admin.cluster.client, target))
     }
 
     /// Lists a kind in the project's namespace, or a kind that has no namespace.
@@ -77,7 +77,7 @@ impl Session {
         params: &ListParams,
     ) -> Result<Vec<Value>, Error> {
         let target = target(kind, namespace, None)?;
-        let list = optional(self.operator.client().list_raw(&target, params).await)?;
+        let list = optional(self.admin.cluster.client.list_raw(&target, params).await)?;
         let items = list.unwrap_or_default().items;
         items.iter().map(|item| decode(item)).collect()
     }
@@ -126,7 +126,13 @@ impl Session {
             Some(&self.namespace),
             Some(object.name()),
         )?;
-        match self.operator.client().delete_raw(&target, &options).await {
+        match self
+            .admin
+            .cluster
+            .client
+            .delete_raw(&target, &options)
+            .await
+        {
             Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
             response => response
                 .map(drop)
@@ -167,7 +173,7 @@ impl Session {
             options,
             body,
         };
-        decode(&self.operator.client().transport().send(request).await?)
+        decode(&self.admin.cluster.client.transport().send(request).await?)
     }
 }
 

@@ -3,6 +3,7 @@
 use sampan_api::json::Json as _;
 use sampan_message::{Title, command};
 use sampan_types::keys;
+use sampan_volumes_backup_commands as data;
 use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
 
@@ -44,10 +45,14 @@ impl Session {
         let mut lines = self.down(Some(project), options).await?;
         for (volume, DockerVolume { name, path, .. }) in targets {
             let claim = &volume.claim.name;
-            let copied = self
-                .operator
-                .copy_to_directory(&volume.claim, &volume.node, &path)
-                .await;
+            let copied = data::copy_to_directory(
+                &self.admin.cluster,
+                &self.admin.dialog,
+                &volume.claim,
+                &volume.node,
+                &path,
+            )
+            .await;
             let replaced =
                 copied.map_err(|error| CommandError::CopyBack(claim.clone(), error.into()))?;
             self.note(&format!(

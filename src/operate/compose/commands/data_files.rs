@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use sampan_message::command;
-use sampan_volumes_backup_commands::file_title;
+use sampan_volumes_backup_commands::{self as data, file_title};
 
 use super::error::{CommandError, Result};
 use super::facts::Survey;
@@ -72,7 +72,8 @@ impl Session {
         let Some(home) = survey.options.home_node.as_deref().filter(|_| has_files) else {
             return Ok(());
         };
-        let shared = self.operator.share_file_key(&self.namespace, &[home]).await;
+        let shared =
+            data::share_file_key(&self.admin.cluster.client, &self.namespace, &[home]).await;
         shared.map_err(|error| CommandError::Volumes(error.into()))
     }
 }

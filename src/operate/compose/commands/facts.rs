@@ -165,7 +165,7 @@ impl Session {
                 .to_owned()
         };
         let public = survey.nodes.iter().filter(|node| has_public_address(node));
-        let info = sampan_cluster::info::read(self.operator.client()).await;
+        let info = sampan_cluster::info::read(&self.admin.cluster.client).await;
         let cluster = ClusterFacts {
             address_ranges: info
                 .ok()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use sampan_volumes_backup_commands::{FileSelection, file_title};
+use sampan_volumes_backup_commands::{self as data, FileSelection, file_title};
 use sampan_volumes_backup_core::project_files::is_below;
 
 use super::Session;
@@ -79,10 +79,13 @@ impl Session {
         let Some(node) = local_node(survey) else {
             return Ok(());
         };
-        let outdated = self
-            .operator
-            .outdated_project_files(&self.namespace, node, selection)
-            .await;
+        let outdated = data::outdated_project_files(
+            &self.admin.cluster.client,
+            &self.namespace,
+            node,
+            selection,
+        )
+        .await;
         let outdated = outdated.unwrap_or_else(|error| {
             self.warn(&format!(
                 "cannot tell whether another node has newer files of this project: {error:#}"
@@ -129,9 +132,12 @@ impl Session {
         sources.retain(|path| !is_volume(path));
         let reading = match local_node(survey) {
             Some(node) => {
-                let saved = self
-                    .operator
-                    .save_project_files(&self.namespace, node, selection);
+                let saved = data::save_project_files(
+                    &self.admin.cluster.client,
+                    &self.namespace,
+                    node,
+                    selection,
+                );
                 saved
                     .await
                     .map_err(|error| format!("it cannot be saved: {error:#}"))
@@ -149,10 +155,8 @@ impl Session {
         };
 
         if let Some(home) = &survey.options.home_node
-            && let Err(error) = self
-                .operator
-                .delete_orphaned_files(&self.namespace, home)
-                .await
+            && let Err(error) =
+                data::delete_orphaned_files(&self.admin.cluster.client, &self.namespace, home).await
         {
             self.warn(&format!(
                 "a node that has left may still read the project's files: {error:#}"

@@ -26,7 +26,7 @@ impl Session {
         project: &Project,
         docker: &DockerState,
     ) -> Result<()> {
-        let cluster = info::read(self.operator.client()).await?;
+        let cluster = info::read(&self.admin.cluster.client).await?;
         let is_disabled = |name: &str| cluster.disabled.iter().any(|component| component == name);
         if is_disabled("network") || cluster.flannel_backend.as_deref() == Some("none") {
             self.warn("the project's networks isolate only if your network plugin enforces NetworkPolicies");

@@ -2,7 +2,7 @@
 
 use sampan_types::backup::NewerSnapshot;
 use sampan_util::text::shell_word;
-use sampan_volumes_backup_commands::file_title;
+use sampan_volumes_backup_commands::{self as data, file_title};
 use sampan_volumes_backup_core::Volume;
 
 use super::Session;
@@ -15,7 +15,7 @@ impl Session {
     pub(super) async fn warn_of_newer_data(&self, project: &Project, plan: &Plan, survey: &Survey) {
         let claims = plan.claims.iter().filter(|claim| claim.volume.is_some());
         let claims = claims.map(|claim| (claim.name.as_str(), survey.claim(&claim.name).is_none()));
-        match self.operator.check_start(&self.namespace, &Vec::from_iter(claims)).await {
+        match data::check_start(&self.admin.cluster, &self.admin.tasks, &self.namespace, &Vec::from_iter(claims)).await {
             Ok(behind) => {
                 for (volume, newer) in behind {
                     self.warn(&describe(&file_title(&project.directory, &volume.path), &volume, &newer));

@@ -48,7 +48,7 @@ impl Session {
                 .iter()
                 .any(|other| other.name() == object.namespace())
         });
-        let volumes = Volume::list(self.operator.client()).await?;
+        let volumes = Volume::list(&self.admin.cluster.client).await?;
 
         let mut directories = Vec::new();
         for object in &objects {

@@ -11,6 +11,7 @@ use sampan_message::Title;
 use sampan_replication::protocol::arbiter::has_quorum_without;
 use sampan_types::keys;
 use sampan_types::replicated::MAX_BYTES;
+use sampan_volumes_backup_commands as data;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_replicated as replicated;
 use serde_json::Value;
@@ -98,7 +99,8 @@ impl Session {
             ));
             self.bind(claim, survey).await?;
             let key = ObjectKey::new(&self.namespace, name);
-            let converted = self.operator.convert_to_replicated(&key, *bytes).await;
+            let converted =
+                data::convert_to_replicated(&self.admin, &key, *bytes, data::Consent::Given).await;
             for volume in
                 converted.map_err(|error| CommandError::Replication(name.clone(), error.into()))?
             {

@@ -1,9 +1,11 @@
 //! Applies each workload once its dependencies allow, and waits until all are ready.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, ListParams};
+use sampan_volumes_backup_commands as data;
 use serde_json::Value;
 
 use super::addresses::is_address;
@@ -93,7 +95,11 @@ impl Session {
                     }
                     let is_changed = applied?;
                     if is_update && is_changed {
-                        self.operator.request_cluster_backup().await;
+                        data::request_cluster_backup(
+                            &self.admin.cluster.client,
+                            &self.admin.dialog,
+                        )
+                        .await;
                     }
                     started.push(StartedWorkload {
                         workload,
@@ -190,7 +196,7 @@ impl Session {
 
         let health = observation.health(entry.workload);
         if entry.health.as_ref().map(Health::text) != Some(health.text()) {
-            let is_changed = entry.is_changed || self.operator.has_undone();
+            let is_changed = entry.is_changed || self.has_undone.load(Ordering::Relaxed);
             let remark = if is_changed { "" } else { " (unchanged)" };
             self.note(&format!(
                 "{}: {}{remark}",

@@ -10,6 +10,7 @@ use sampan_client::ObjectKey;
 use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_message::{Title, command};
 use sampan_types::keys;
+use sampan_volumes_backup_commands as data;
 use sampan_volumes_backup_core::Volume;
 use serde_json::{Value, json};
 
@@ -87,10 +88,14 @@ impl Session {
 
         let key = ObjectKey::new(&self.namespace, name);
         let home = survey.options.home_node.as_deref().unwrap_or_default();
-        let copied = self
-            .operator
-            .fill_from_directory(&key, home, &source.path)
-            .await;
+        let copied = data::fill_from_directory(
+            &self.admin.cluster,
+            &self.admin.dialog,
+            &key,
+            home,
+            &source.path,
+        )
+        .await;
         let replaced =
             copied.map_err(|error| CommandError::Copy(source.name.clone(), error.into()))?;
         self.note(&format!(

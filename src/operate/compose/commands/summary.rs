@@ -43,12 +43,13 @@ impl Session {
             }
         }
 
-        let has_backups = Config::load(self.operator.client())
+        let has_backups = Config::load(&self.admin.cluster.client)
             .await?
             .policy()
             .is_some();
         let volumes = self
-            .operator
+            .admin
+            .cluster
             .volumes()
             .await
             .map_err(|error| CommandError::Volumes(error.into()))?;
@@ -60,7 +61,8 @@ impl Session {
                 .map(|(path, reason)| format!("{}: {reason}", path.display())),
         );
         // The claims may be new. If their titles cannot be read, the summary has their names.
-        self.operator
+        self.admin
+            .cluster
             .volume_titles()
             .await
             .unwrap_or_default()

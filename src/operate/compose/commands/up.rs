@@ -252,7 +252,7 @@ impl Session {
 
     /// The volumes of these claims that Sampan manages or backs up.
     pub(super) async fn volumes(&self, claims: &[Value]) -> Result<Vec<Volume>> {
-        let mut volumes = Volume::list(self.operator.client()).await?;
+        let mut volumes = Volume::list(&self.admin.cluster.client).await?;
         volumes.retain(|volume| {
             claims
                 .iter()

@@ -4,6 +4,7 @@
 
 use sampan_api::json::Json as _;
 use sampan_types::keys;
+use sampan_volumes_backup_commands as data;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::update::workload::Images;
 use serde_json::json;
@@ -107,11 +108,19 @@ impl Session {
             return Err(CommandError::ConcurrentUpdate);
         }
 
-        let mut volumes = Volume::list(self.operator.client()).await?;
+        let mut volumes = Volume::list(&self.admin.cluster.client).await?;
         volumes.retain(|volume| volume.claim.namespace == self.namespace);
         let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
-        let (protected, obstacles) = self.operator.protectable(&claims).await;
-        if !self.operator.withdraw(&protected, &marker.id).await {
+        let (protected, obstacles) =
+            data::protectable(&self.admin.cluster, &self.admin.tasks, &claims).await;
+        if !data::withdraw(
+            &self.admin.tasks,
+            &self.admin.dialog,
+            &protected,
+            &marker.id,
+        )
+        .await
+        {
             return Err(CommandError::InterruptedUpdate);
         }
         for obstacle in &obstacles {

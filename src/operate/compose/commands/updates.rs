@@ -1,12 +1,14 @@
 //! The snapshot of a project's volumes before `up` changes an image, and `sampan compose undo`.
 
+use std::sync::atomic::Ordering;
+
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
 use sampan_message::command;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_volumes_backup_commands::{
-    AppContents, ConfirmedUndo, Protection, RestoreRequest, UndoRequest,
+    self as data, AppContents, ConfirmedUndo, Protection, RestoreRequest, UndoRequest,
 };
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::update::ContainerImage;
@@ -199,7 +201,8 @@ impl Session {
             return Ok(None);
         }
 
-        let (volumes, mut obstacles) = self.operator.protectable(&claims).await;
+        let (volumes, mut obstacles) =
+            data::protectable(&self.admin.cluster, &self.admin.tasks, &claims).await;
         for planned in reimported {
             if volumes
                 .iter()
@@ -210,7 +213,7 @@ impl Session {
         }
         self.confirm_unprotected(&obstacles, options).await?;
         if !options.dry_run {
-            self.operator.report_unprotected(&claims, &obstacles).await;
+            data::report_unprotected(&self.admin.cluster, &claims, &obstacles).await;
         }
         Ok((is_update && !volumes.is_empty()).then_some(PendingUpdate {
             volumes,
@@ -256,7 +259,7 @@ impl Session {
             let record = Update::new(update.before.clone(), update.after);
             let marker = UpdateMarker::new(&record.id, &update.before);
             self.set_marker(&marker).await?;
-            let failures = self.operator.protect(&update.volumes, &record).await;
+            let failures = data::protect(&self.admin.tasks, &update.volumes, &record).await;
             if let Err(declined) = self.confirm_unprotected(&failures, options).await {
                 if let Err(error) = self.withdraw_update(&marker).await {
                     self.warn(&error.to_string());
@@ -265,11 +268,12 @@ impl Session {
             }
             let mut protection = None;
             if failures.is_empty() {
-                protection = Some(self.operator.protection(&update.volumes, &record.id).await);
+                protection =
+                    Some(data::protection(&self.admin.tasks, &update.volumes, &record.id).await);
             }
             self.commit_update(&marker).await?;
             let claims = Vec::from_iter(update.volumes.iter().map(|volume| volume.claim.clone()));
-            self.operator.report_unprotected(&claims, &failures).await;
+            data::report_unprotected(&self.admin.cluster, &claims, &failures).await;
             if let Some(protection) = protection {
                 self.note(&describe(protection));
             }
@@ -319,7 +323,8 @@ impl Session {
     /// The project's workloads and volumes.
     pub async fn app(&self) -> Result<AppContents> {
         let all = self
-            .operator
+            .admin
+            .cluster
             .apps(&self.namespace)
             .await
             .map_err(|error| CommandError::Undo(error.into()))?;
@@ -340,7 +345,7 @@ impl Session {
         jobs.retain(|workload| {
             workload["kind"] == "Job" && has_one_pod(workload) && !request.only_files
         });
-        let restored = self.operator.restore_app(&self.app().await?, request).await;
+        let restored = data::restore_app(&self.admin, &self.app().await?, request).await;
         let summary = restored.map_err(|error| CommandError::Undo(error.into()))?;
         if !jobs.is_empty() {
             let options = StartOptions {
@@ -364,7 +369,7 @@ impl Session {
         self.confirmed_record(project).await?;
         self.withdraw_interrupted_update().await?;
         loop {
-            let confirmed = self.operator.confirm_undo(&request).await;
+            let confirmed = data::confirm_undo(&self.admin, &request).await;
             let Some(confirmed) = confirmed.map_err(|error| CommandError::Undo(error.into()))?
             else {
                 return Ok(vec![format!(
@@ -396,7 +401,8 @@ impl Session {
         live.retain(|workload| {
             !starts_all && !is_stopped(workload) && workload.holds("Complete").is_none()
         });
-        let restored = self.operator.undo(request, confirmed).await;
+        self.has_undone.store(true, Ordering::Relaxed);
+        let restored = data::undo(&self.admin, request, confirmed).await;
         let restored = restored.map_err(|error| CommandError::Undo(error.into()))?;
         self.remember_images(&images).await?;
 
@@ -412,7 +418,13 @@ impl Session {
         if starts_all || !live.is_empty() {
             started = self.start_services(project, &options).await;
         }
-        self.operator.back_up_undone(&restored).await;
+        data::back_up_undone(
+            &self.admin.cluster,
+            &self.admin.tasks,
+            &self.admin.dialog,
+            &restored,
+        )
+        .await;
         started.map_err(after_exchange)
     }
 

@@ -195,7 +195,8 @@ fn plan_revisions(
             .and_then(|meta| meta.labels.clone())
             .unwrap_or_default(),
         hash_label: HASH_LABEL,
-        collisions: status.collision_count,
+        // The count is part of the hash, which must not change when the first status sets it to 0.
+        collisions: Some(status.collision_count.unwrap_or(0)),
     };
     let update = match request.find(past, &observed.revisions) {
         history::CurrentRevision::Known { revision, renumber } => {

@@ -120,6 +120,15 @@ fn pods_come_one_after_the_other_with_their_claims() {
 }
 
 #[test]
+fn a_deleted_revision_returns_under_its_name_and_replaces_no_pod() {
+    let (mut world, mut set) = (World::default(), set(1, "a"));
+    world.run(&mut set);
+    let deleted = world.revisions.remove(0);
+    assert_eq!(world.run(&mut set), [""; 0]);
+    assert_eq!(world.revisions[0].metadata.name, deleted.metadata.name);
+}
+
+#[test]
 fn any_number_of_replicas_is_planned_in_bursts() {
     let (mut world, mut many) = (World::default(), set(i32::MAX, "a"));
     let spec = &mut many.spec;

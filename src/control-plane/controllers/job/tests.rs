@@ -252,6 +252,18 @@ fn a_suspended_job_has_no_pods() {
 }
 
 #[test]
+fn suspending_a_work_queue_after_a_success_completes_it() {
+    let mut queue = job(json!({"parallelism": 2, "suspend": true}));
+    queue.status.as_mut().unwrap().succeeded = Some(1);
+    let stop = plan(&queue, vec![worker(&queue, "a", "Running")]);
+    assert_eq!(work_lines(&stop), ["delete pods ns/a"]);
+    let after = status(&queue, &stop);
+    assert_eq!(after["conditions"][0]["type"], "SuccessCriteriaMet");
+    assert!(after["conditions"][1].is_null(), "{after}");
+    assert_eq!(after["startTime"], "1970-01-01T00:00:00Z");
+}
+
+#[test]
 fn the_deadline_ends_a_job() {
     let slow = job(json!({"completions": 1, "activeDeadlineSeconds": 2000}));
     let early = plan(&slow, vec![worker(&slow, "a", "Running")]);

@@ -164,9 +164,10 @@ fn by_indexes(case: &JobSync<'_>, tally: &Tally) -> Option<Verdict> {
     Some(Verdict::success("SuccessPolicy", message))
 }
 
-/// Enough pods have succeeded and none is left.
+/// Enough pods have succeeded, and none is left or a suspension removes the rest.
 pub(crate) fn completed(case: &JobSync<'_>, tally: &Tally) -> Option<Verdict> {
-    if !tally.active.is_empty() {
+    let removes_all = case.is_suspended() && !case.is_deleting();
+    if !tally.active.is_empty() && !removes_all {
         return None;
     }
     let enough = match case.spec.completions {

@@ -140,6 +140,26 @@ pub(super) fn provide(scene: &StatefulSetSync<'_>, ordinal: i32, plan: &mut Plan
     false
 }
 
+/// Keeps those of a claim template's owners that also own the set, as an operator's custom resource does. Any other may
+/// be gone, since a template keeps its UIDs through a restore, and the new claim would be collected with its data.
+fn drop_unshared_owners(set: &StatefulSet, claim: &mut PersistentVolumeClaim, plan: &mut Plan) {
+    let Some(references) = &mut claim.metadata.owner_references else {
+        return;
+    };
+    let of_set = set.metadata.owner_references.as_deref().unwrap_or_default();
+    let is_unshared =
+        |reference: &mut OwnerReference| of_set.iter().all(|owner| owner.uid != reference.uid);
+    for OwnerReference { kind, name, .. } in references.extract_if(.., is_unshared) {
+        let claim = claim.metadata.name.as_deref().unwrap_or_default();
+        let message = format!(
+            "PersistentVolumeClaim {claim} does not get its template's owner {kind} {name}, whose UID is not among the \
+             StatefulSet's owners"
+        );
+        plan.events
+            .push(EventNote::warning(set, "ClaimOwnerIgnored", message));
+    }
+}
+
 pub(super) fn create_missing(scene: &StatefulSetSync<'_>, ordinal: i32, plan: &mut Plan) {
     let set = scene.set;
     let name = owner::name(&set.metadata);
@@ -148,8 +168,11 @@ pub(super) fn create_missing(scene: &StatefulSetSync<'_>, ordinal: i32, plan: &m
         if present(scene, &claim).is_some() {
             continue;
         }
-        let owner = wanted_owner(scene, ordinal, None);
-        claim.metadata.owner_references = owner.map(|one| vec![one]);
+        drop_unshared_owners(set, &mut claim, plan);
+        let wanted = wanted_owner(scene, ordinal, None);
+        if let Some(references) = Owners::new(scene, ordinal, None).correct(&claim, wanted) {
+            claim.metadata.owner_references = Some(references);
+        }
         let claim_name = owner::name(&claim.metadata);
         let done = format!("Create Claim {claim_name} Pod {pod} in StatefulSet {name} success");
         let failed = format!(

@@ -260,6 +260,47 @@ fn claims_can_be_made_to_go_with_the_set() {
 }
 
 #[test]
+fn claims_get_the_owners_that_their_template_shares_with_the_set() {
+    let broker = |uid: &str| {
+        json!({"apiVersion": "example.com/v1", "kind": "Broker", "name": "mq",
+            "uid": uid, "controller": true})
+    };
+    let create = |uid_in_template: &str, when_deleted: &str| {
+        let (mut world, mut set) = (World::default(), set(1, "a"));
+        let template =
+            json!({"metadata": {"name": "data", "ownerReferences": [broker(uid_in_template)]}});
+        let change = json!({
+            "metadata": {"ownerReferences": [broker("live")]},
+            "spec": {
+                "volumeClaimTemplates": [template],
+                "persistentVolumeClaimRetentionPolicy": {"whenDeleted": when_deleted},
+            },
+        });
+        change_one(&mut set, &change);
+        let events = world.plan(&set).events;
+        let warns = events
+            .iter()
+            .any(|event| event.reason == "ClaimOwnerIgnored");
+        world.run(&mut set);
+        let references = world.claims[0].metadata.owner_references.iter().flatten();
+        let uids: Vec<&str> = references.map(|owner| owner.uid.as_str()).collect();
+        (uids.join(","), warns)
+    };
+
+    assert_eq!(create("live", "Retain"), ("live".into(), false));
+    assert_eq!(
+        create("live", "Delete"),
+        ("live".into(), false),
+        "one controller"
+    );
+    assert_eq!(create("before-a-restore", "Retain"), (String::new(), true));
+    assert_eq!(
+        create("before-a-restore", "Delete"),
+        ("uid-web".into(), true)
+    );
+}
+
+#[test]
 fn a_pod_waits_until_a_claim_that_goes_is_gone() {
     let (mut world, mut set) = retaining("Retain", "Retain");
     world.pods.pop();

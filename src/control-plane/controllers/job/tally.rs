@@ -185,7 +185,7 @@ fn failed_indexes(case: &JobSync<'_>) -> Option<Indexes> {
     Some(failed)
 }
 
-/// When a pod ended.
+/// When a pod ended: its sidecars stop after its containers.
 pub(crate) fn finish_time(pod: &Pod) -> Timestamp {
     let status = pod.status.as_ref();
     let containers = status.and_then(|status| status.container_statuses.as_ref());
@@ -194,7 +194,8 @@ pub(crate) fn finish_time(pod: &Pod) -> Timestamp {
         state.finished_at.as_ref().map(|time| time.0)
     };
     let by_containers = containers.and_then(|containers| {
-        let times: Option<Vec<Timestamp>> = containers.iter().map(ended).collect();
+        let init = status?.init_container_statuses.iter().flatten();
+        let times: Option<Vec<Timestamp>> = containers.iter().chain(init).map(ended).collect();
         times?.into_iter().max()
     });
     let by_condition = || {

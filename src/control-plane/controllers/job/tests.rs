@@ -164,6 +164,23 @@ fn failures_delay_the_next_pod_and_end_the_job_at_the_limit() {
 }
 
 #[test]
+fn the_back_off_begins_when_the_sidecars_have_stopped() {
+    let job = job(json!({}));
+    let ended = |seconds: i64| {
+        let state = json!({"terminated": {"exitCode": 1, "finishedAt": at(seconds).to_string()}});
+        json!([{"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0, "state": state}])
+    };
+    let mut failed = worker(&job, "a", "Failed");
+    failed.status = Some(object(json!({
+        "phase": "Failed", "containerStatuses": ended(970), "initContainerStatuses": ended(997),
+    })));
+
+    let plan = plan(&job, vec![failed]);
+    assert!(work_lines(&plan).is_empty());
+    assert_eq!(plan.requeue_after, Some(std::time::Duration::from_secs(7)));
+}
+
+#[test]
 fn the_last_exit_of_a_restarted_pod_outlives_it_in_an_event() {
     let template = json!({"spec": {"restartPolicy": "OnFailure"}});
     let job =

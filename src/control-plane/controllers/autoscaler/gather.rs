@@ -218,11 +218,11 @@ pub(super) fn samples(all: &[Value], resource: &str, container: Option<&str>) ->
         if chosen.is_empty() {
             return None;
         }
-        let values = chosen
+        let mut values = chosen
             .iter()
             .map(|one| milli(at(one, &["usage", resource])));
         let sample = Sample {
-            value: values.sum::<Option<i64>>()?,
+            value: values.try_fold(0_i64, |total, value| Some(total.saturating_add(value?)))?,
             time: time(pod)?,
             window: text(pod, &["window"]).parse().unwrap_or_default(),
         };

@@ -88,10 +88,12 @@ pub enum UsageTarget {
 
 impl UsageTarget {
     fn usage(&self, samples: &Samples) -> Result<Usage, String> {
-        let count = i64::try_from(samples.len()).unwrap_or(i64::MAX).max(1);
+        // An adapter may report any number, so the sums are wider than the samples. Their averages fit again.
+        let mean = |total: i128, count: usize| (total / count.max(1) as i128) as i64;
         match self {
             Self::Average(target) => {
-                let average = samples.values().map(|sample| sample.value).sum::<i64>() / count;
+                let values = samples.values().map(|sample| i128::from(sample.value));
+                let average = mean(values.sum(), samples.len());
                 Ok(Usage {
                     ratio: average as f64 / *target as f64,
                     percent: None,
@@ -102,10 +104,10 @@ impl UsageTarget {
                 let known = samples
                     .iter()
                     .filter_map(|(pod, sample)| Some((sample.value, *requests.get(pod)?)));
-                let (mut used, mut requested, mut count) = (0, 0, 0);
+                let (mut used, mut requested, mut count) = (0_i128, 0_i128, 0);
                 for (value, request) in known {
-                    used += value;
-                    requested += request;
+                    used += i128::from(value);
+                    requested += i128::from(request);
                     count += 1;
                 }
                 if requested == 0 {
@@ -115,7 +117,7 @@ impl UsageTarget {
                 Ok(Usage {
                     ratio: f64::from(percent) / f64::from(*target),
                     percent: Some(percent),
-                    average: used / count,
+                    average: mean(used, count),
                 })
             }
         }
@@ -127,7 +129,7 @@ impl UsageTarget {
             Self::Average(target) => *target,
             Self::Percent(target, requests) => {
                 let request = requests.get(pod).copied().unwrap_or_default();
-                request * i64::from((*target).max(100)) / 100
+                request.saturating_mul((*target).max(100).into()) / 100
             }
         }
     }
@@ -353,5 +355,5 @@ fn sum(
                 format!("missing request for {resource} in container {container} of Pod {name}")
             })
         })
-        .sum()
+        .try_fold(0_i64, |total, request| Ok(total.saturating_add(request?)))
 }

@@ -99,6 +99,16 @@ fn replicas_follow_the_processor_time_of_pods() {
 }
 
 #[test]
+fn huge_metrics_do_not_overflow() {
+    let by_value = json!({"spec": {"metrics": [{"type": "Pods", "pods": {"metric": {"name": "jobs"},
+        "target": {"type": "AverageValue", "averageValue": "1"}}}]}});
+    for spec in [json!({}), by_value] {
+        let huge = observed(spec, 2, vec![uses(&[i64::MAX, i64::MAX])]);
+        assert_eq!(decide(&huge).rescale, Some(4));
+    }
+}
+
+#[test]
 fn fewer_replicas_only_after_a_while() {
     let low = observed(json!({}), 4, vec![uses(&[250, 250, 250, 250])]);
     let first = decide(&low);

@@ -18,7 +18,9 @@ use sampan_util::Backoff;
 use sampan_volumes_backup_core::plan::restore;
 use sampan_volumes_backup_core::schedule::{Calendar, Frequency};
 use sampan_volumes_backup_core::task::{self, Action, Outcome, Task};
-use sampan_volumes_backup_core::{Volume, group_of, names, outage, status_after};
+use sampan_volumes_backup_core::{
+    Volume, annotations_after, group_of, names, outage, status_after,
+};
 use serde_json::{Value, json};
 
 use crate::queues::Queues;
@@ -194,7 +196,7 @@ impl Planner {
         match task.action {
             // After a command's task, newer backups may have been recorded since that command was killed.
             Action::Backup { .. } if is_named && task.is_background => {
-                Some(set_status(volume, &status_after(volume, outcome, ended)))
+                Some(annotate(volume, annotations_after(volume, outcome, ended)))
             }
             Action::Compare { .. } => {
                 let newer_snapshot = Some(outcome.newer_snapshots.get(&volume.name)?.clone());

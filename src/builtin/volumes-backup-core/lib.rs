@@ -221,13 +221,8 @@ pub async fn record(
         else {
             continue;
         };
-        let status = status_after(&volume, outcome, Timestamp::now());
-        annotate(
-            client,
-            name,
-            json!({BACKUP_STATUS: json!(status).to_string()}),
-        )
-        .await?;
+        let annotations = annotations_after(&volume, outcome, Timestamp::now());
+        annotate(client, name, annotations).await?;
     }
     Ok(())
 }
@@ -264,6 +259,19 @@ pub fn random_id() -> String {
 
 pub fn names(volumes: &[Volume]) -> Vec<String> {
     volumes.iter().map(|volume| volume.name.clone()).collect()
+}
+
+/// The annotations of a volume that a backup changes.
+pub fn annotations_after(volume: &Volume, outcome: &Outcome, now: Timestamp) -> Value {
+    let status = status_after(volume, outcome, now);
+    let mut annotations = json!({BACKUP_STATUS: json!(status).to_string()});
+    let mut captured = outcome.captured.iter();
+    if let Some(first) = captured.find(|one| one.begins_line && one.snapshot.volume == volume.name)
+    {
+        // Retention goes by the UID, so the new snapshots never displace the earlier ones.
+        annotations[keys::ORIGINAL_UID] = json!(first.snapshot.static_uid);
+    }
+    annotations
 }
 
 /// A volume's status after a backup. The next one is scheduled from `now`.
@@ -332,6 +340,26 @@ mod tests {
             ["pvc-a", "pvc-b", "pvc-c"]
         );
         assert_eq!(names(&group_of(&all[3], &all, &pods)), ["pvc-d"]);
+    }
+
+    #[test]
+    fn a_volume_keeps_the_uid_of_a_new_line_of_snapshots() {
+        let mut first = Captured::default();
+        first.snapshot.volume = "pvc-a".into();
+        first.snapshot.static_uid = "new".into();
+        for (claim, begins_line, expected) in [
+            ("a", true, Some("new")),
+            ("a", false, None),
+            ("b", true, None),
+        ] {
+            first.begins_line = begins_line;
+            let outcome = Outcome {
+                captured: vec![first.clone()],
+                ..Outcome::default()
+            };
+            let annotations = annotations_after(&volume(claim), &outcome, Timestamp::MIN);
+            assert_eq!(annotations[keys::ORIGINAL_UID].as_str(), expected);
+        }
     }
 
     /// `sampan why` and the dashboard read these fields too.

@@ -27,6 +27,7 @@ pub mod titles;
 pub mod unreadable;
 pub mod users;
 pub mod versions;
+pub mod wiped;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {

@@ -489,6 +489,9 @@ pub struct Captured {
     /// Set if the volume is behind its own backups.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newer_snapshot: Option<NewerSnapshot>,
+    /// The directory was wiped. The snapshot has a new UID, which the volume keeps from now on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub begins_line: bool,
 }
 
 /// A Node's tasks by ID, in the order in which they run. One of a newer version is left out, and so never answered.

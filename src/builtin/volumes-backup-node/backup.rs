@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use sampan_volumes::deadline;
 use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::plan::wiped::Remains;
 use sampan_volumes_backup_core::task::{Captured, Outcome};
 use sampan_volumes_backup_repository::restic::{self, Restic};
 use sampan_volumes_backup_repository::{blocking, branch, unless_forbidden};
@@ -29,6 +30,7 @@ struct PreparedVolume {
     key: Option<FileKey>,
     /// Set for a static volume.
     mount_point: Option<PathBuf>,
+    remains: Remains,
 }
 
 impl TaskRun<'_> {
@@ -95,11 +97,28 @@ impl TaskRun<'_> {
         });
         Ok(PreparedVolume {
             mount_point: mount_point.await?,
+            remains: self.remains(&volume).await?,
             key: self.worker.key_for(&volume).await?,
             claim: claim.map(|claim| ClaimTemplate::of(&claim)),
             volume,
             excludes,
         })
+    }
+
+    /// What a project's directory has left of its last snapshot.
+    async fn remains(&self, volume: &Volume) -> anyhow::Result<Remains> {
+        if !volume.is_bind_mount() {
+            return Ok(Remains::Data);
+        }
+        let (is_used, volume) = (self.is_used(volume).await?, volume.clone());
+        blocking(move || {
+            // A running app may empty its inbox, but may also have started below the mount point of a missing disk.
+            if is_used && content::check_has_same_disk(&volume).is_ok() {
+                return Ok(Remains::Data);
+            }
+            content::remains(&volume, volume.status().last_success.map(Into::into))
+        })
+        .await
     }
 
     /// Whether the failure of a capture may be that of a single volume, and not of the repository.
@@ -139,6 +158,7 @@ impl TaskRun<'_> {
             claims: BTreeMap::from_iter(claims),
             excludes: Vec::from_iter(prepared.iter().map(|ready| ready.excludes.clone())),
             keys: Vec::from_iter(prepared.iter().map(|ready| ready.key.clone())),
+            remains: Vec::from_iter(prepared.iter().map(|ready| ready.remains)),
             pods,
             lacks_freezer,
             max_pause,

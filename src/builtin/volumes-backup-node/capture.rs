@@ -16,6 +16,7 @@ use sampan_types::inventory::DirectoryPosition;
 use sampan_util::disk;
 use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes_backup_core::plan::source::Copies;
+use sampan_volumes_backup_core::plan::wiped::Remains;
 use sampan_volumes_backup_core::plan::{history, order};
 use sampan_volumes_backup_core::snapshot::{Order, Snapshot};
 use sampan_volumes_backup_core::task::Captured;
@@ -48,6 +49,8 @@ pub(super) struct Request {
     pub(super) excludes: Vec<Excludes>,
     /// For each volume: the key of a single file.
     pub(super) keys: Vec<Option<FileKey>>,
+    /// For each volume.
+    pub(super) remains: Vec<Remains>,
     pub(super) pods: Vec<PodCgroup>,
     /// A Pod runs whose cgroup was not found.
     pub(super) lacks_freezer: bool,
@@ -88,6 +91,8 @@ struct Descent {
     is_tracked: bool,
     /// What the volume is behind. Its snapshots then go on a branch of their own.
     newer: Option<NewerSnapshot>,
+    /// The UID of the line of snapshots that a wiped directory begins.
+    new_uid: Option<String>,
 }
 
 struct Capture<'a> {
@@ -224,9 +229,12 @@ fn advance(request: &Request, copies: &Copies) -> (Order, Vec<Descent>) {
     let order = history::next(&copies.snapshots, &copies.cluster, reached.sequence);
 
     let mut descents = Vec::new();
-    for (volume, before) in request.volumes.iter().zip(&positions) {
-        let newer = copies
-            .newer_than(volume, before.as_ref())
+    let found = positions.iter().zip(&request.remains);
+    for (volume, (before, remains)) in request.volumes.iter().zip(found) {
+        let wiped = copies.missed_by_backup(volume, before.as_ref(), *remains);
+        let new_uid = wiped.is_some().then(random_id);
+        let newer = wiped
+            .or_else(|| copies.newer_than(volume, before.as_ref()))
             .filter(|_| !request.chosen.contains(&volume.name));
         let position = DirectoryPosition {
             lineage: copies.cluster.clone(),
@@ -235,7 +243,11 @@ fn advance(request: &Request, copies: &Copies) -> (Order, Vec<Descent>) {
         };
         let spare = volume.spare_position(&request.agent_dir);
         let is_tracked = record(&volume.path, spare.as_deref(), &position);
-        descents.push(Descent { is_tracked, newer });
+        descents.push(Descent {
+            is_tracked,
+            newer,
+            new_uid,
+        });
     }
     (order, descents)
 }
@@ -363,7 +375,11 @@ impl Capture<'_> {
         let mut captured = Vec::new();
         for (index, volume) in request.volumes.iter().enumerate() {
             let (_, work) = &self.directories[index];
-            let Descent { is_tracked, newer } = &self.descents[index];
+            let Descent {
+                is_tracked,
+                newer,
+                new_uid,
+            } = &self.descents[index];
             // After the data: a record that is too old would let the old image start on migrated data.
             let record =
                 record_file::edit(&request.agent_dir, &volume.claim, &volume.path, |record| {
@@ -372,22 +388,21 @@ impl Capture<'_> {
             let record = record.inspect_err(
                 |error| tracing::warn!(%error, "a snapshot does not record its images"),
             );
-            let snapshot = Snapshot {
+            let mut snapshot = Snapshot {
                 packed_record: record.unwrap_or_default(),
                 is_tracked: *is_tracked,
                 behind: newer.iter().map(|newer| newer.run.as_str()).collect(),
-                ..common.clone()
+                ..describe(volume, &stages[index], common.clone())
             };
+            if let Some(uid) = new_uid {
+                snapshot.static_uid.clone_from(uid);
+            }
             let encrypted = request.keys[index]
                 .as_ref()
                 .map(|key| key.encrypt(work))
                 .transpose()?;
-            let uploaded = self.upload(
-                volume,
-                &stages[index],
-                encrypted.as_ref().unwrap_or(work),
-                snapshot,
-            );
+            let uploaded =
+                self.upload(&stages[index], encrypted.as_ref().unwrap_or(work), snapshot);
             if matches!(uploaded, Err(restic::Error::Incomplete { .. })) && live_because.is_none() {
                 verify(stages)?;
             }
@@ -399,6 +414,7 @@ impl Capture<'_> {
                 pause_millis,
                 warning: live_because.clone(),
                 newer_snapshot: newer.clone(),
+                begins_line: new_uid.is_some(),
             });
         }
         if live_because.is_none() {
@@ -486,12 +502,10 @@ impl Capture<'_> {
 
     fn upload(
         &self,
-        volume: &Volume,
         stage: &Stage,
         work: &Path,
-        common: Snapshot,
+        mut snapshot: Snapshot,
     ) -> Result<Snapshot, restic::Error> {
-        let mut snapshot = describe(volume, stage, common);
         self.restic
             .control
             .begin(format!("uploading {}", snapshot.host), snapshot.bytes);

@@ -26,9 +26,13 @@ impl TaskRun<'_> {
 
     pub(super) async fn check_is_held(&self, volume: &Volume) -> anyhow::Result<()> {
         anyhow::ensure!(volume.hold().is_some(), "the volume is not held");
-        let (pods, is_unseen) = self.running_pods(std::slice::from_ref(volume)).await?;
-        anyhow::ensure!(pods.is_empty() && !is_unseen, "a Pod still uses the volume");
+        anyhow::ensure!(!self.is_used(volume).await?, "a Pod still uses the volume");
         Ok(())
+    }
+
+    pub(super) async fn is_used(&self, volume: &Volume) -> anyhow::Result<bool> {
+        let (pods, is_unseen) = self.running_pods(std::slice::from_ref(volume)).await?;
+        Ok(!pods.is_empty() || is_unseen)
     }
 
     /// What is left out of a static volume, which has to pass `prepare` first.

@@ -12,6 +12,7 @@ use sampan_volumes::position;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::order;
 use sampan_volumes_backup_core::plan::source::Copies;
+use sampan_volumes_backup_core::plan::wiped::Remains;
 use sampan_volumes_backup_core::task::Outcome;
 use sampan_volumes_backup_repository::blocking;
 
@@ -28,14 +29,18 @@ impl TaskRun<'_> {
         for name in names {
             let volume = self.own_volume(name).await?;
             let is_new = new.contains(name);
+            let is_used = self.is_used(&volume).await?;
             let surveyed = blocking(move || {
                 // Its Pods wait for that disk, whose data is newer than any snapshot.
                 if fstab::check_volume(&volume.path).is_err() {
                     return Ok(None);
                 }
                 let is_empty = content::is_empty(&volume)?;
-                let is_doubtful = is_new || (is_empty && may_have_had_files(&volume)?);
-                Ok(is_doubtful.then_some((volume, is_empty, is_new)))
+                let saved = volume.status().last_success.filter(|_| !is_used);
+                let remains = content::remains(&volume, saved.map(Into::into))?;
+                let is_doubtful =
+                    is_new || (remains != Remains::Data && may_have_had_files(&volume)?);
+                Ok(is_doubtful.then_some((volume, is_empty, remains, is_new)))
             });
             doubtful.extend(surveyed.await?);
         }
@@ -49,8 +54,10 @@ impl TaskRun<'_> {
         blocking(move || {
             let copies = restic.copies(restic.list()?);
             let mut outcome = Outcome::default();
-            for (volume, is_empty, is_new) in doubtful {
-                let is_empty = is_empty || (is_new && is_fresh_checkout(&volume, &copies)?);
+            for (volume, is_empty, remains, is_new) in doubtful {
+                let is_empty = is_empty
+                    || copies.is_wiped(&volume, remains)
+                    || (is_new && is_fresh_checkout(&volume, &copies)?);
                 let position = volume.position(&agent_dir);
                 let Some(newer) = copies.missed_by_start(&volume, position.as_ref(), is_empty)
                 else {
@@ -98,7 +105,7 @@ fn record_behind(
     revision: u64,
 ) -> anyhow::Result<()> {
     // The data may only be on a disk that is not mounted.
-    if content::is_empty(volume)? {
+    if content::remains(volume, None)? != Remains::Data {
         content::check_is_mounted(volume)?;
     }
     if !disk::exists(&volume.path)? {

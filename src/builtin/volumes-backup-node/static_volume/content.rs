@@ -2,6 +2,8 @@
 //!
 //! An empty directory may be the mount point of a missing disk, the inbox of an app, or what is left of a lost machine.
 
+use std::ffi::OsStr;
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -11,6 +13,7 @@ use anyhow::Context as _;
 use sampan_util::text::shell_word;
 use sampan_util::{disk, fstab, mountinfo};
 use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::plan::wiped::{PLACEHOLDERS, Remains};
 use sampan_volumes_backup_core::snapshot::Snapshot;
 
 use super::excludes::Excludes;
@@ -67,9 +70,7 @@ impl Content {
                 continue;
             }
 
-            // Not the time of modification, which an archive brings along.
-            let changed = UNIX_EPOCH + Duration::from_secs(metadata.ctime().unsigned_abs());
-            if metadata.created().unwrap_or(changed) <= time {
+            if created(&metadata) <= time {
                 self.older_bytes = self.older_bytes.saturating_add(metadata.len());
             }
             self.bytes = self.bytes.saturating_add(metadata.len());
@@ -96,14 +97,58 @@ impl Content {
 
 /// Like [`Content::is_empty`], but stops at the first file.
 pub(crate) fn is_empty(volume: &Volume) -> anyhow::Result<bool> {
-    fn has_file(directory: &Entry, relative: &Path, excludes: &Excludes) -> io::Result<bool> {
+    Ok(!has_file(volume, &mut |_, _| true)?)
+}
+
+/// What is left of the data that the volume had at `time`. Without one, any file but a placeholder counts as data.
+pub(crate) fn remains(volume: &Volume, time: Option<SystemTime>) -> anyhow::Result<Remains> {
+    // Editors replace a single file and change its size.
+    let time = time.filter(|_| !volume.is_file());
+    let (mut bytes, mut has_new_file) = (0_u64, false);
+    let has_data = has_file(volume, &mut |name, file| {
+        bytes = bytes.saturating_add(file.len());
+        if PLACEHOLDERS.iter().any(|known| name == *known) {
+            return false;
+        }
+        has_new_file = true;
+        time.is_none_or(|time| created(file) <= time)
+    })?;
+    Ok(match (has_data, has_new_file) {
+        (true, _) => Remains::Data,
+        (false, true) => Remains::NewFiles(bytes),
+        (false, false) => Remains::Nothing(bytes),
+    })
+}
+
+/// Not the time of modification, which an archive brings along.
+fn created(file: &Metadata) -> SystemTime {
+    let changed = UNIX_EPOCH + Duration::from_secs(file.ctime().unsigned_abs());
+    file.created().unwrap_or(changed)
+}
+
+/// Judges a file by its name and metadata.
+type FileTest<'a> = dyn FnMut(&OsStr, &Metadata) -> bool + 'a;
+
+/// Stops at the first file that counts. A single file has no name here, and does not count if it is empty.
+fn has_file(volume: &Volume, counts: &mut FileTest<'_>) -> anyhow::Result<bool> {
+    fn search(
+        directory: &Entry,
+        relative: &Path,
+        excludes: &Excludes,
+        counts: &mut FileTest<'_>,
+    ) -> io::Result<bool> {
         check_depth(relative.components().count())?;
         for (name, _) in directory.children()? {
             let path = relative.join(&name);
-            if !excludes.covers(&path)
-                && let Some(child) = directory.child(&name)?
-                && (!child.metadata.is_dir() || has_file(&child, &path, excludes)?)
-            {
+            if excludes.covers(&path) {
+                continue;
+            }
+            let is_found = match directory.child(&name)? {
+                Some(child) if child.metadata.is_dir() => search(&child, &path, excludes, counts)?,
+                Some(child) => counts(&name, &child.metadata),
+                None => false,
+            };
+            if is_found {
                 return Ok(true);
             }
         }
@@ -111,17 +156,14 @@ pub(crate) fn is_empty(volume: &Volume) -> anyhow::Result<bool> {
     }
 
     if !disk::exists(&volume.path)? {
-        return Ok(true);
+        return Ok(false);
     }
     let root = Entry::open(&volume.path.canonicalize()?)?;
     if !root.metadata.is_dir() {
-        return Ok(root.metadata.len() == 0);
+        return Ok(root.metadata.len() > 0 && counts(OsStr::new(""), &root.metadata));
     }
-    Ok(!has_file(
-        &root,
-        Path::new(""),
-        &Excludes::of_owner(volume)?,
-    )?)
+    let excludes = Excludes::of_owner(volume)?;
+    Ok(search(&root, Path::new(""), &excludes, counts)?)
 }
 
 /// The mount point of the file system that holds `path`, or would if it were created.
@@ -185,7 +227,7 @@ pub(crate) fn check_is_no_bare_mount_point(volume: &Volume) -> anyhow::Result<()
 }
 
 /// Fails if the disk that had the volume at its last backup is not mounted. A new machine's `/etc/fstab` does not know of it.
-fn check_has_same_disk(volume: &Volume) -> anyhow::Result<()> {
+pub(crate) fn check_has_same_disk(volume: &Volume) -> anyhow::Result<()> {
     let Some(recorded) = volume.status().mount_point else {
         return Ok(());
     };
@@ -246,8 +288,8 @@ pub(crate) fn check_is_present(volume: &Volume) -> anyhow::Result<()> {
         None => had_files,
     };
     anyhow::ensure!(
-        !is_doubtful || !is_empty(volume)?,
-        "{} is empty, and its disk may not be mounted; if it is meant to be empty, create any file in it for one backup",
+        !is_doubtful || remains(volume, None)? == Remains::Data,
+        "{} is empty, and its disk may not be mounted; if it is meant to be empty, create a file named `empty` in it for one backup",
         volume.path.display()
     );
     Ok(())
@@ -292,6 +334,9 @@ mod tests {
         let error = check_is_mounted(&unmounted).unwrap_err().to_string();
         assert!(error.contains("is not mounted"), "{error}");
 
+        fs::write(inbox.join(".gitkeep"), "").unwrap();
+        assert!(check_is_present(&unmounted).is_err());
+
         // The owner has moved the files to another disk.
         fs::write(inbox.join("scans/first"), "").unwrap();
         check_is_present(&unmounted).unwrap();
@@ -308,6 +353,34 @@ mod tests {
 
         fs::write(scratch.path.join("usb/compose.yaml"), "").unwrap();
         check(json!({})).unwrap();
+    }
+
+    #[test]
+    fn a_fresh_checkout_has_nothing_left_of_the_data() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-remains").unwrap();
+        let volume = volume_at(&scratch.path.join("data"), json!({}));
+        let hour = Duration::from_hours(1);
+        let (earlier, later) = (SystemTime::now() - hour, SystemTime::now() + hour);
+        assert_eq!(remains(&volume, None).unwrap(), Remains::Nothing(0));
+
+        fs::create_dir_all(volume.path.join("uploads")).unwrap();
+        fs::write(volume.path.join("uploads/.gitkeep"), "").unwrap();
+        fs::write(volume.path.join(".gitignore"), "*").unwrap();
+        assert_eq!(remains(&volume, Some(later)).unwrap(), Remains::Nothing(1));
+
+        fs::write(volume.path.join("README"), "data").unwrap();
+        for (time, expected) in [
+            (Some(earlier), Remains::NewFiles(5)),
+            (Some(later), Remains::Data),
+            (None, Remains::Data),
+        ] {
+            assert_eq!(remains(&volume, time).unwrap(), expected);
+        }
+
+        let file = volume_at(&volume.path.join("README"), json!({}));
+        assert_eq!(remains(&file, None).unwrap(), Remains::Data);
+        fs::write(&file.path, "").unwrap();
+        assert_eq!(remains(&file, None).unwrap(), Remains::Nothing(0));
     }
 
     #[test]

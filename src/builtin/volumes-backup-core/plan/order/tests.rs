@@ -8,6 +8,7 @@ use super::*;
 use crate::plan::history;
 use crate::plan::selection::Selection;
 use crate::plan::source::Source;
+use crate::plan::wiped::Remains;
 use crate::snapshot::CLUSTER;
 use crate::tests::volume;
 
@@ -311,6 +312,36 @@ fn a_projects_directory_finds_the_snapshots_of_its_earlier_volume() {
         let missed = copies.missed_by_start(&bind_mount(), position.as_ref(), is_empty);
         let run = missed.map(|missed| missed.run).unwrap_or_default();
         assert_eq!(run, expected, "{bytes} {position:?} {is_empty}");
+    }
+}
+
+#[test]
+fn the_backup_of_a_wiped_directory_is_not_the_newest_data() {
+    for (saved, remains, sequence, failures, is_missed) in [
+        (100, Remains::Nothing(0), 20, 0, true),
+        (100, Remains::Nothing(60), 20, 0, true),
+        (100, Remains::NewFiles(49), 20, 0, true),
+        (100, Remains::NewFiles(99), 20, 0, false),
+        (100, Remains::Data, 20, 0, false),
+        // It has never had more than its `.gitignore`.
+        (14, Remains::Nothing(14), 20, 0, false),
+        // An undo has emptied it.
+        (100, Remains::Nothing(0), 21, 0, false),
+        (100, Remains::Nothing(0), 21, 1, true),
+    ] {
+        let mut copies = repository("a", &[("a", 10), ("a", 20)]);
+        copies.snapshots[1].bytes = saved;
+        let mut project = bind_mount();
+        let status = format!(r#"{{"failures":{failures}}}"#);
+        project.object.metadata.annotations =
+            Some([(keys::BACKUP_STATUS.to_owned(), status)].into());
+        let missed = |volume: &Volume| {
+            let missed = copies.missed_by_backup(volume, Some(&at("a", sequence)), remains);
+            missed.map(|missed| missed.run)
+        };
+        let expected = is_missed.then(|| "20".to_owned());
+        assert_eq!(missed(&project), expected, "{remains:?} {sequence}");
+        assert_eq!(missed(&volume("photos")), None);
     }
 }
 

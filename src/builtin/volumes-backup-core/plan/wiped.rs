@@ -1,0 +1,50 @@
+//! Tells a project's directory that was wiped from one that its app has changed. Pure.
+
+use sampan_types::backup::NewerSnapshot;
+use sampan_types::inventory::DirectoryPosition;
+
+use super::source::Copies;
+use crate::Volume;
+
+/// The names of the files that keep an empty directory in version control.
+pub const PLACEHOLDERS: [&str; 5] = [".gitkeep", ".gitignore", ".keep", ".hgkeep", ".placeholder"];
+
+/// What a directory or a single file has left of the data of its last snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remains {
+    /// At most [`PLACEHOLDERS`], of this many bytes.
+    Nothing(u64),
+    /// Only files that were created since, as by a fresh checkout, of this many bytes.
+    NewFiles(u64),
+    /// Some of it, or else its app may have removed it.
+    Data,
+}
+
+impl Copies {
+    /// Whether the volume has lost the data of its last snapshot.
+    pub fn is_wiped(&self, volume: &Volume, remains: Remains) -> bool {
+        let saved = self.last_of(&volume.name).map_or(0, |last| last.bytes);
+        match remains {
+            Remains::Nothing(bytes) => bytes < saved,
+            // Many apps write all of their files anew.
+            Remains::NewFiles(bytes) => bytes < saved.div_ceil(2),
+            Remains::Data => false,
+        }
+    }
+
+    /// The snapshot whose data a backup would replace with that of a wiped directory. That backup then begins a new line of
+    /// snapshots, and the volume is behind until the owner has chosen.
+    pub fn missed_by_backup(
+        &self,
+        volume: &Volume,
+        position: Option<&DirectoryPosition>,
+        remains: Remains,
+    ) -> Option<NewerSnapshot> {
+        let last = self.last_of(&volume.name)?;
+        // Only a restore, an undo, `up` and a failed backup move a directory past its last snapshot.
+        let is_chosen = volume.status().failures == 0
+            && position.is_some_and(|position| position.sequence > last.order.sequence);
+        (volume.is_bind_mount() && !is_chosen && self.is_wiped(volume, remains))
+            .then(|| NewerSnapshot::from(last))
+    }
+}

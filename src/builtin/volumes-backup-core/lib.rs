@@ -16,6 +16,7 @@ pub mod overlap;
 pub mod plan;
 pub mod project_files;
 pub mod schedule;
+pub mod single_file;
 pub mod snapshot;
 pub mod stored;
 pub mod tag;

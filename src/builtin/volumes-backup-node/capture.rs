@@ -18,6 +18,7 @@ use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::plan::wiped::Remains;
 use sampan_volumes_backup_core::plan::{history, order};
+use sampan_volumes_backup_core::single_file::resolve;
 use sampan_volumes_backup_core::snapshot::{Order, Snapshot};
 use sampan_volumes_backup_core::task::Captured;
 use sampan_volumes_backup_core::{DATA, Volume, random_id};
@@ -174,6 +175,11 @@ pub(super) fn locate(volume: &Volume, agent_dir: &Path) -> anyhow::Result<(PathB
         .path
         .canonicalize()
         .with_context(|| format!("cannot read {}", volume.path.display()))?;
+    anyhow::ensure!(
+        !volume.is_file() || resolve(&volume.path)?.as_ref() == Some(&source),
+        "{} is a symbolic link that leaves its directory; put the file in its place",
+        volume.path.display()
+    );
     // The parent of a mount point is no place for our files.
     let parent = source.with_file_name("");
     let is_whole_disk = volume.is_static && parent.metadata()?.dev() != source.metadata()?.dev();

@@ -105,7 +105,7 @@ impl TaskRun<'_> {
         if let Some(key) = self.worker.key_for(&volume).await? {
             return blocking(move || {
                 sampan_util::fstab::check_volume(&path)?;
-                Directory::new(&name, &path).single_file(key)
+                Directory::single_file(&name, &path, key)
             })
             .await;
         }

@@ -146,7 +146,7 @@ fn fill(
 
     content::check_is_no_bare_mount_point(volume)?;
     let filled = if let Some(key) = key {
-        let file = Directory::new(&volume.name, &volume.path).single_file(key)?;
+        let file = Directory::single_file(&volume.name, &volume.path, key)?;
         let fetched = file.fetch(restic, snapshot, &Extent::default());
         fetched.and_then(|_| file.install(&snapshot.id, &volume.node).map(drop))
     } else {

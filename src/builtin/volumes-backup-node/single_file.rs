@@ -11,7 +11,7 @@ use sampan_util::disk;
 use sampan_volumes_backup_core::{DATA, Volume, file_key};
 
 use crate::Worker;
-use crate::stage::entry::unless_gone;
+use crate::stage::entry::{Entry, unless_gone};
 use crate::stage::file::Copier;
 
 /// The file's name in a copy on its node.
@@ -56,7 +56,11 @@ impl FileKey {
         let upload = copy.join("encrypted");
         unless_gone(fs::remove_dir_all(&upload))?;
         disk::create_dir(&upload.join(DATA), disk::PRIVATE_DIRECTORY)?;
-        let source = copy.join(DATA).join(PLAIN);
+        let source = Entry::open(&copy.join(DATA).join(PLAIN))?;
+        // It may have become a link just before it was copied.
+        if !source.metadata.is_file() {
+            return Err(io::Error::other("the volume is no longer a file"));
+        }
         let target = upload.join(DATA).join(ENCRYPTED);
 
         let mut recipient = age::scrypt::Recipient::new(self.0.as_str().into());
@@ -65,9 +69,9 @@ impl FileKey {
         let mut output = encryptor
             .map_err(io::Error::other)?
             .wrap_output(File::create_new(&target)?)?;
-        io::copy(&mut File::open(&source)?, &mut output)?;
+        io::copy(&mut File::open(source.path())?, &mut output)?;
         output.finish()?;
-        Copier::default().copy_attributes(&source, &source.metadata()?, &target)?;
+        Copier::default().copy_attributes(&source.path(), &source.metadata, &target)?;
         Ok(upload)
     }
 

@@ -1,20 +1,29 @@
 //! Restores a volume that is a single file.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
 use sampan_util::disk;
 use sampan_volumes::REPLACED;
 use sampan_volumes_backup_core::DATA;
+use sampan_volumes_backup_core::single_file::resolve;
 
 use super::Directory;
 use crate::single_file::{FileKey, PLAIN};
 
 impl Directory {
-    pub(crate) fn single_file(mut self, key: FileKey) -> anyhow::Result<Self> {
-        let work = self.path.with_file_name(WORK_DIRECTORY);
-        disk::create_dir(&self.path.with_file_name(""), disk::EXECUTABLE)?;
+    pub(crate) fn single_file(volume: &str, path: &Path, key: FileKey) -> anyhow::Result<Self> {
+        disk::create_dir(&path.with_file_name(""), disk::EXECUTABLE)?;
+        let file = Self {
+            // A link that leaves the directory is set aside like a file.
+            path: disk::optional(path, resolve(path))?
+                .flatten()
+                .unwrap_or_else(|| path.to_owned()),
+            key: Some(key),
+            ..Self::new(volume, path)
+        };
+        let work = file.path.with_file_name(WORK_DIRECTORY);
         for directory in [&work, &work.join(REPLACED)] {
             disk::create_dir(directory, disk::PRIVATE_DIRECTORY)?;
             // Another Pod may have the parent mounted, and have planted a link.
@@ -24,8 +33,7 @@ impl Directory {
                 directory.display()
             );
         }
-        self.key = Some(key);
-        Ok(self)
+        Ok(file)
     }
 
     pub(crate) fn is_file(&self) -> bool {
@@ -59,11 +67,45 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::os::unix::fs::PermissionsExt as _;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
 
     use sampan_data_dir::Scratch;
+    use sampan_types::keys;
+    use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_link_that_leaves_the_directory_is_neither_read_nor_written() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-file-link").unwrap();
+        let root = scratch.path.canonicalize().unwrap();
+        let (outside, inside) = (root.join("other"), root.join("app/real.db"));
+        fs::create_dir(root.join("app")).unwrap();
+        let mut volume = crate::tests::volume("file");
+        volume.is_static = true;
+        volume.path = root.join("app/app.db");
+        let object = json!({"metadata": {"labels": {keys::COMPOSE_PROJECT: "app"}}, "spec": {"hostPath": {"path": "", "type": "File"}}});
+        volume.object = serde_json::from_value(object).unwrap();
+
+        let key = FileKey("key".to_owned());
+        for (target, read, written) in [
+            (&inside, Some(&inside), &inside),
+            (&outside, None, &volume.path),
+        ] {
+            fs::write(target, "").unwrap();
+            symlink(target, &volume.path).unwrap();
+            let located = crate::capture::locate(&volume, &root).ok();
+            assert_eq!(located.map(|(source, _)| source).as_ref(), read);
+            let file = Directory::single_file("pv", &volume.path, key.clone()).unwrap();
+            assert_eq!(file.path, *written);
+            fs::remove_file(&volume.path).unwrap();
+        }
+
+        fs::create_dir(root.join(DATA)).unwrap();
+        symlink(outside, root.join(DATA).join(PLAIN)).unwrap();
+        let error = key.encrypt(&root).unwrap_err();
+        assert_eq!(error.to_string(), "the volume is no longer a file");
+    }
 
     #[test]
     fn a_file_comes_back_only_with_its_key_and_the_present_one_is_kept() {
@@ -81,9 +123,7 @@ mod tests {
 
         let path = scratch.path.join("app.db");
         fs::write(&path, "later").unwrap();
-        let directory = Directory::new("pv", &path)
-            .single_file(key.clone())
-            .unwrap();
+        let directory = Directory::single_file("pv", &path, key.clone()).unwrap();
         let download = directory.work("incoming").join("ab");
         fs::create_dir(directory.work("incoming")).unwrap();
         fs::rename(upload, &download).unwrap();

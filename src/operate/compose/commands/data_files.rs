@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use sampan_message::command;
 use sampan_volumes_backup_commands::{self as data, file_title};
+use sampan_volumes_backup_core::single_file;
 
 use super::error::{CommandError, Result};
 use super::facts::Survey;
@@ -14,7 +15,7 @@ use super::{Session, UpOptions};
 use crate::model::Project;
 use crate::plan::{Facts, LeftOut, PathKind, Plan};
 
-/// The files that lie in the project's directory, and are reached through no link that leaves it.
+/// The files that lie in the project's directory, and are reached through no link that leaves it or that backups refuse.
 fn own_files<'a>(project: &'a Project, facts: &'a Facts) -> impl Iterator<Item = &'a PathBuf> {
     let directory = resolved(&project.directory);
     let files = facts
@@ -22,7 +23,9 @@ fn own_files<'a>(project: &'a Project, facts: &'a Facts) -> impl Iterator<Item =
         .iter()
         .filter(|(_, kind)| **kind == PathKind::File);
     files.map(|(path, _)| path).filter(move |path| {
-        path.starts_with(&project.directory) && resolved(path).starts_with(&directory)
+        path.starts_with(&project.directory)
+            && resolved(path).starts_with(&directory)
+            && matches!(single_file::resolve(path), Ok(Some(_)))
     })
 }
 

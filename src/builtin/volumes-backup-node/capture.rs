@@ -405,7 +405,7 @@ impl Capture<'_> {
             }
             let encrypted = request.keys[index]
                 .as_ref()
-                .map(|key| key.encrypt(work))
+                .map(|key| key.encrypt(work, &self.restic.reserve))
                 .transpose()?;
             let uploaded =
                 self.upload(&stages[index], encrypted.as_ref().unwrap_or(work), snapshot);

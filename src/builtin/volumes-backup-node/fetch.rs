@@ -3,7 +3,7 @@
 
 mod file;
 mod in_place;
-mod space;
+pub(crate) mod space;
 mod sqlite;
 mod tidy;
 

@@ -136,7 +136,9 @@ impl LocalCopy {
         key: Option<&FileKey>,
     ) -> anyhow::Result<()> {
         self.data()?;
-        let encrypted = key.map(|key| key.encrypt(&self.directory)).transpose()?;
+        let encrypted = key
+            .map(|key| key.encrypt(&self.directory, &restic.reserve))
+            .transpose()?;
         self.snapshot.cluster.clone_from(&restic.repository.cluster);
         let mut options = Vec::from(self.snapshot.arguments());
         options.extend(

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use sampan_util::disk;
 use sampan_volumes_backup_core::{DATA, Volume, file_key};
+use sampan_volumes_backup_repository::control::Reserve;
 
 use crate::Worker;
+use crate::fetch::space::check_fits;
 use crate::stage::entry::{Entry, unless_gone};
 use crate::stage::file::Copier;
 
@@ -52,7 +54,7 @@ pub(crate) fn path_in(copy: &Path, volume: &Volume) -> PathBuf {
 
 impl FileKey {
     /// Returns a directory inside `copy` that is like it, but has the file encrypted. Blocking.
-    pub(crate) fn encrypt(&self, copy: &Path) -> io::Result<PathBuf> {
+    pub(crate) fn encrypt(&self, copy: &Path, reserve: &Reserve) -> io::Result<PathBuf> {
         let upload = copy.join("encrypted");
         unless_gone(fs::remove_dir_all(&upload))?;
         disk::create_dir(&upload.join(DATA), disk::PRIVATE_DIRECTORY)?;
@@ -61,6 +63,7 @@ impl FileKey {
         if !source.metadata.is_file() {
             return Err(io::Error::other("the volume is no longer a file"));
         }
+        reserve.check_temporary(copy, source.metadata.len())?;
         let target = upload.join(DATA).join(ENCRYPTED);
 
         let mut recipient = age::scrypt::Recipient::new(self.0.as_str().into());
@@ -84,6 +87,8 @@ impl FileKey {
         let metadata =
             metadata.context("the snapshot is of a directory, and this volume is a single file")?;
 
+        check_fits(download, metadata.len())?;
+
         let mut identity = age::scrypt::Identity::new(self.0.as_str().into());
         identity.set_max_work_factor(WORK_FACTOR);
         let mut input = age::Decryptor::new_buffered(BufReader::new(File::open(&source)?))
@@ -104,6 +109,19 @@ mod tests {
     use sampan_data_dir::Scratch;
 
     use super::*;
+
+    #[test]
+    fn a_file_that_does_not_fit_a_second_time_is_not_encrypted() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-file-space").unwrap();
+        fs::create_dir(scratch.path.join(DATA)).unwrap();
+        let disk = rustix::fs::statvfs(&scratch.path).unwrap();
+        let sparse = File::create(scratch.path.join(DATA).join(PLAIN)).unwrap();
+        sparse.set_len(disk.f_blocks * disk.f_frsize).unwrap();
+
+        let refused = FileKey("key".into()).encrypt(&scratch.path, &Reserve::none());
+        assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert!(!scratch.path.join("encrypted/data/file.age").exists());
+    }
 
     #[test]
     fn a_snapshot_of_format_1_opens_only_with_its_key() {

@@ -71,6 +71,7 @@ mod tests {
 
     use sampan_data_dir::Scratch;
     use sampan_types::keys;
+    use sampan_volumes_backup_repository::control::Reserve;
     use serde_json::json;
 
     use super::*;
@@ -103,7 +104,7 @@ mod tests {
 
         fs::create_dir(root.join(DATA)).unwrap();
         symlink(outside, root.join(DATA).join(PLAIN)).unwrap();
-        let error = key.encrypt(&root).unwrap_err();
+        let error = key.encrypt(&root, &Reserve::none()).unwrap_err();
         assert_eq!(error.to_string(), "the volume is no longer a file");
     }
 
@@ -116,7 +117,7 @@ mod tests {
         fs::write(&original, "a password").unwrap();
         fs::set_permissions(&original, fs::Permissions::from_mode(0o640)).unwrap();
         let key = FileKey("key".to_owned());
-        let upload = key.encrypt(&copy).unwrap();
+        let upload = key.encrypt(&copy, &Reserve::none()).unwrap();
         for file in disk::list(&upload.join(DATA)).unwrap().unwrap() {
             assert!(!String::from_utf8_lossy(&fs::read(file).unwrap()).contains("password"));
         }

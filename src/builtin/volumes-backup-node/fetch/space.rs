@@ -80,7 +80,7 @@ impl Situation {
 }
 
 /// Counts the blocks that only root may use, as restic does here and the volume's Pods may have done.
-pub(super) fn check_fits(directory: &Path, needed: u64) -> anyhow::Result<()> {
+pub(crate) fn check_fits(directory: &Path, needed: u64) -> anyhow::Result<()> {
     let disk = rustix::fs::statvfs(directory)?;
     let free = disk.f_bfree.saturating_mul(disk.f_frsize);
     anyhow::ensure!(

@@ -709,7 +709,7 @@ pub(crate) async fn warn_of_uncovered(
     Ok(())
 }
 
-/// Names the snapshots that are live, and the volumes that are behind their backups.
+/// Names the snapshots that are live or lack a log, and the volumes that are behind their backups.
 pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup_core::task::Captured]) {
     for (one, why) in captured
         .iter()
@@ -722,6 +722,13 @@ pub(crate) fn warn_of_doubtful(captured: &[sampan_volumes_backup_core::task::Cap
     }
     for taken in captured {
         let claim = &taken.snapshot.host;
+        if taken.lacks_log {
+            print::warn(format_args!(
+                "sampan: warning: the file of claim {} {}",
+                Title::of_key(claim),
+                sampan_volumes_backup_core::single_file::LACKS_LOG
+            ));
+        }
         if let Some((newer, (namespace, name))) =
             taken.newer_snapshot.as_ref().zip(claim.split_once('/'))
         {

@@ -492,6 +492,9 @@ pub struct Captured {
     /// The directory was wiped. The snapshot has a new UID, which the volume keeps from now on.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub begins_line: bool,
+    /// It is a single file of which [`crate::single_file::LACKS_LOG`] is true.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_log: bool,
 }
 
 /// A Node's tasks by ID, in the order in which they run. One of a newer version is left out, and so never answered.

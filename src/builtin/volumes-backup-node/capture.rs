@@ -18,7 +18,7 @@ use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::plan::wiped::Remains;
 use sampan_volumes_backup_core::plan::{history, order};
-use sampan_volumes_backup_core::single_file::resolve;
+use sampan_volumes_backup_core::single_file::{has_sqlite_log, resolve};
 use sampan_volumes_backup_core::snapshot::{Order, Snapshot};
 use sampan_volumes_backup_core::task::Captured;
 use sampan_volumes_backup_core::{DATA, Volume, random_id};
@@ -421,6 +421,7 @@ impl Capture<'_> {
                 warning: live_because.clone(),
                 newer_snapshot: newer.clone(),
                 begins_line: new_uid.is_some(),
+                lacks_log: volume.is_file() && has_sqlite_log(&single_file::path_in(work, volume))?,
             });
         }
         if live_because.is_none() {

@@ -107,8 +107,24 @@ impl FileKey {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use sampan_data_dir::Scratch;
+    use sampan_volumes_backup_core::single_file::has_sqlite_log;
 
     use super::*;
+
+    #[test]
+    fn a_database_with_a_write_ahead_log_is_known_by_its_header() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-file-log").unwrap();
+        let file = scratch.path.join("notes");
+        for (content, expected) in [
+            (&b"SQLite format 3\0\x10\0\x02\x02"[..], true),
+            (b"SQLite format 3\0\x10\0\x01\x01", false),
+            (&[2; 20], false),
+            (b"", false),
+        ] {
+            fs::write(&file, content).unwrap();
+            assert_eq!(has_sqlite_log(&file).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn a_file_that_does_not_fit_a_second_time_is_not_encrypted() {

@@ -9,7 +9,7 @@ use sampan_types::app::{App, AppKind, volume_title, workload_of};
 use sampan_types::keys;
 use serde_json::Value;
 
-use crate::coverage::written_host_paths;
+use crate::coverage::{unmounted_logs, written_host_paths};
 use crate::update::undo::UndoSubject;
 use crate::update::workload;
 
@@ -24,7 +24,7 @@ pub struct AppContents {
     pub claims: BTreeMap<String, String>,
     /// The claims that a workload can write to.
     pub written: BTreeSet<String>,
-    /// The host paths that a workload can write to without a claim, and that no snapshot has.
+    /// The host paths that a workload can write to without a claim, and the logs of its databases, that no snapshot has.
     pub host_paths: BTreeSet<String>,
 }
 
@@ -137,6 +137,7 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
         let contents = apps.entry(App::of(object)).or_insert_with_key(empty);
         contents.workloads.insert(workload_of(object));
         contents.host_paths.extend(written_host_paths(object));
+        contents.host_paths.extend(unmounted_logs(object));
         for name in workload::pod_spec(object)
             .list("volumes")
             .iter()

@@ -6,6 +6,8 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use sampan_api::json::Json as _;
 use sampan_client::{ObjectKey, pod};
+use sampan_message::command;
+use sampan_types::keys;
 use sampan_util::text::one_line;
 use sampan_volumes::local_storage::is_ours;
 use sampan_volumes::static_volume::NotCovered;
@@ -130,10 +132,19 @@ fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
         let is_writable =
             mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true));
         let is_system = is_system(&source.path, source.type_.as_deref());
+        // Up to version 0.7, `up` mounted every single file by its path.
+        let labels = pod.metadata.labels.as_ref();
+        let advice = if source.type_.as_deref() == Some("File")
+            && labels.is_some_and(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
+        {
+            format!("; if it is in the project's directory, `{}` on that node changes that", command!("sampan compose up --force-recreate"))
+        } else {
+            String::new()
+        };
         (is_writable && !is_system).then(|| UncoveredData {
             namespace: namespace.to_owned(),
             description: format!(
-                "hostPath {} on node {node}, writable in namespace {namespace}, is not backed up",
+                "hostPath {} on node {node}, writable in namespace {namespace}, is not backed up{advice}",
                 sampan_message::Untrusted::new(&source.path)
             ),
         })
@@ -146,6 +157,22 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn a_single_file_that_version_0_7_has_mounted_is_named_with_its_remedy() {
+        let container = json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        let volume = json!({"name": "v", "hostPath": {"path": "/srv/app.db", "type": "File"}});
+        let pod = json!({
+            "metadata": {"namespace": "home", "labels": {keys::COMPOSE_PROJECT: "home"}},
+            "spec": {"nodeName": "pi", "containers": [container], "volumes": [volume]},
+        });
+        let found = uncovered(&[], &[], &[from_value(pod).unwrap()]);
+        let text = &found.first().unwrap().description;
+        assert!(
+            text.contains("/srv/app.db") && text.contains("up --force-recreate"),
+            "{text}"
+        );
+    }
 
     #[test]
     fn the_log_of_a_database_is_named_unless_a_mount_holds_it() {

@@ -1,10 +1,11 @@
 //! Schedules volume backups, records their results, and restores volumes after `sampan restore --from`. Without a
-//! repository it only watches one ConfigMap.
+//! repository it only watches one ConfigMap, and who may read the files of projects.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod behind;
 pub mod coordinator;
+mod file_access;
 mod jobs;
 pub mod metrics;
 mod project_files;
@@ -60,6 +61,13 @@ pub trait Server: Send + Sync {
     fn capture(&self) -> BoxFuture<'_, anyhow::Result<ClusterBackup>>;
     /// Installs restic if it is missing and this machine's packages are ours to change. Blocking.
     fn install_restic(&self) -> anyhow::Result<()>;
+}
+
+/// Keeps the files of projects from the namesakes of deleted nodes. Returns at shutdown.
+pub async fn guard_files(api: Reconciler, settings: &Settings) {
+    let recovery_file = settings.server_dir().join(RECOVERY_FILE);
+    let mut revoker = file_access::Revoker { recovery_file };
+    api.run("project-file-access", &mut revoker).await;
 }
 
 /// Returns at shutdown.

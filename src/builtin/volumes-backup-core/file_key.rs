@@ -16,7 +16,7 @@ const ENTRY: &str = "passphrase";
 #[derive(Debug, thiserror::Error)]
 pub enum FileKeyError {
     #[error(
-        "cannot read the key of the project's single files, which `sampan compose up` provides: {0}"
+        "cannot read the key of the project's single files, which `sampan compose up` or `sampan app restore --files` provides: {0}"
     )]
     Api(#[from] Error),
     #[error("the Secret {SYSTEM_NAMESPACE}/{0} has no key")]

@@ -7,8 +7,10 @@ use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::api::rbac::v1::RoleBinding;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
+use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, ListParams};
 use sampan_message::command;
 use sampan_types::keys;
@@ -17,6 +19,8 @@ use sampan_volumes::SYSTEM_NAMESPACE;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::file_key;
+
 /// The most bytes of content and names in a record. With its index, that fits into a Secret.
 pub const MAX_BYTES: usize = 768 * 1024;
 /// The most files, links and directories in a record.
@@ -24,7 +28,8 @@ pub const MAX_ENTRIES: usize = 500;
 
 const FORMAT: u64 = 1;
 const INDEX_KEY: &str = "index.json";
-pub(crate) const NAME_PREFIX: &str = "sampan-project-files.";
+/// Of the Secrets, Roles and RoleBindings of all records and keys.
+pub const NAME_PREFIX: &str = "sampan-project-files.";
 const NODE_USER_PREFIX: &str = "system:node:";
 
 /// What one node had in a project's directory at the last `up`.
@@ -151,7 +156,7 @@ pub(crate) fn permissions(metadata: &Value, nodes: &[&str]) -> [Value; 2] {
     let name = &metadata["name"];
     let group = "rbac.authorization.k8s.io";
     let version = format!("{group}/v1");
-    let rule = json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": [name], "verbs": ["get"]});
+    let rule = rule(name.as_str().unwrap_or_default());
     let user = |node: &&str| json!({"apiGroup": group, "kind": "User", "name": format!("{NODE_USER_PREFIX}{node}")});
     let users = Vec::from_iter(nodes.iter().map(user));
     let role = json!({"apiGroup": group, "kind": "Role", "name": name});
@@ -159,6 +164,56 @@ pub(crate) fn permissions(metadata: &Value, nodes: &[&str]) -> [Value; 2] {
         json!({"apiVersion": version, "kind": "Role", "metadata": metadata, "rules": [rule]}),
         json!({"apiVersion": version, "kind": "RoleBinding", "metadata": metadata, "subjects": users, "roleRef": role}),
     ]
+}
+
+/// The nodes that a RoleBinding names.
+pub fn readers(binding: &RoleBinding) -> impl Iterator<Item = &str> {
+    let subjects = binding.subjects.iter().flatten();
+    subjects.filter_map(|subject| subject.name.strip_prefix(NODE_USER_PREFIX))
+}
+
+/// Lets the project's node read its record and its key again. Their Roles go when a Node is deleted, so the machine that takes
+/// its name gets them only when the owner restores the project there.
+pub async fn grant_to_home(client: &Client, project: &str) -> Result<(), Error> {
+    let namespace: Namespace = client.get(None, project).await?;
+    let Some(home) = annotation(&namespace.metadata, keys::COMPOSE_HOME_NODE) else {
+        return Ok(());
+    };
+    for name in [
+        RecordLocation::of(project, home).name,
+        file_key::name(project),
+    ] {
+        let binding: Option<RoleBinding> = client.get_opt(Some(SYSTEM_NAMESPACE), &name).await?;
+        let Some(binding) = binding.filter(|binding| readers(binding).eq([home])) else {
+            continue;
+        };
+        let role = Role {
+            metadata: ObjectMeta {
+                name: Some(name.clone()),
+                namespace: binding.metadata.namespace,
+                labels: binding.metadata.labels,
+                owner_references: binding.metadata.owner_references,
+                ..ObjectMeta::default()
+            },
+            rules: Some(vec![rule(&name)]),
+        };
+        match client.create(&role).await {
+            Err(error) if !error.is_already_exists() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Allows reading the Secret of this name.
+fn rule(name: &str) -> PolicyRule {
+    PolicyRule {
+        api_groups: Some(vec![String::new()]),
+        resources: Some(vec!["secrets".to_owned()]),
+        resource_names: Some(vec![name.to_owned()]),
+        verbs: vec!["get".to_owned()],
+        ..PolicyRule::default()
+    }
 }
 
 /// Whether an object of `kube-system` with this name is a part of one of the project's records.

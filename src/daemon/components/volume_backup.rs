@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use sampan_util::Shutdown;
 use sampan_volumes_backup_controller as controller;
 use sampan_volumes_backup_controller::metrics::Metrics;
 use sampan_volumes_backup_node as node;
@@ -65,7 +66,9 @@ pub(super) const CONTROLLER: Component = Component {
                 "get,update - secrets sampan-backup,sampan-backup-password",
                 "get - secrets sampan-backup-offsite",
                 // They say which node has the files of which Compose project.
-                "list rbac.authorization.k8s.io rolebindings",
+                "list,watch rbac.authorization.k8s.io rolebindings",
+                // A deleted node loses its access to those files.
+                "list,watch,delete rbac.authorization.k8s.io roles",
             ],
         },
     ]),
@@ -104,7 +107,8 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
     let (client, host) = (context.client().await?, context.host);
     let (settings, metrics) = (Arc::new(host.settings.clone()), Arc::<Metrics>::default());
     let exported = Arc::clone(&metrics);
-    let run = move |stop| {
+    let run = move |stop: Shutdown| {
+        let guard = sampan_client::Reconciler::new(client.clone(), stop.clone());
         let api = sampan_client::Reconciler::patient(client.clone(), stop);
         let server = crate::backups::ThisServer {
             settings: Arc::clone(&settings),
@@ -113,7 +117,11 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
         let metrics = Arc::clone(&metrics);
         async move {
             let schedule = sampan_backup::schedule::parse(&server.settings)?;
-            controller::run(api, Arc::new(server), schedule, metrics).await;
+            let settings = Arc::clone(&server.settings);
+            tokio::join!(
+                controller::run(api, Arc::new(server), schedule, metrics),
+                controller::guard_files(guard, &settings),
+            );
             Ok(())
         }
     };

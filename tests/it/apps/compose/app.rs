@@ -269,6 +269,13 @@ fn what_a_project_writes_comes_back_and_is_never_dropped_in_silence(host: &Host)
         &["./data on node a is empty or out of date", "--as-newest"],
     );
     assert_has(
+        &host.run(
+            "notes",
+            "sampan compose down; : >app.db; sampan app backup notes; sampan compose up",
+        ),
+        &["./app.db on node a is empty or out of date"],
+    );
+    assert_has(
         &host.refusal(
             "notes",
             "sampan app backup notes; sampan app restore notes --yes",

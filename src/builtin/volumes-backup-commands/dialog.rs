@@ -47,6 +47,14 @@ impl Dialog {
         blocking(move || console.confirm(&question)).await
     }
 
+    /// Fails at the first question that the owner does not agree to.
+    pub async fn ask_all(&self, questions: Vec<String>) -> anyhow::Result<()> {
+        for question in questions {
+            self.ask(question).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn progress(&self, progress: &Progress) {
         self.last_progress.observe(progress);
         self.console.progress(progress);

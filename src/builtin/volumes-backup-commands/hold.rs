@@ -1,8 +1,10 @@
 //! Keeps Pods off volumes while their data is replaced.
 //!
 //! No workload is scaled: kubelets do not mount a held volume, so the Pods that replace the deleted ones wait. A ConfigMap records
-//! what would be lost with the command: Pods without a controller, and PersistentVolumes between their deletion and creation.
+//! what would be lost with the command: its operation and position, Pods without a controller, and PersistentVolumes between their
+//! deletion and creation.
 
+mod journal;
 pub(crate) mod others;
 pub(crate) mod pods;
 
@@ -24,14 +26,13 @@ use serde_json::json;
 use crate::Dialog;
 use crate::heartbeat::Heartbeat;
 use crate::node::{NodeError, ready_node};
+use crate::operation::{Checkpoint, Operation};
 use crate::reader::{ReaderError, remove_reader};
 
 const KEY: &str = "hold.json";
-const FORMAT: u32 = 1;
-/// The format of a hold with an undo. A command that knows no undo would release it with the wrong images, and has to refuse it.
-const UNDO_FORMAT: u32 = 2;
-/// The format of a hold that has stopped other apps, which an older command would never start again.
-const OTHERS_FORMAT: u32 = 3;
+/// Format 2 added the undo, 3 the other apps, and 4 the checkpoint. A release refuses a hold of a later format.
+const FORMAT: u32 = 4;
+const STILL_STOPPED: &str = "the Pods stay stopped: run the command again to finish it";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -39,6 +40,8 @@ struct Record {
     format: u32,
     namespace: String,
     claims: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checkpoint: Option<Checkpoint>,
     had_pods: bool,
     #[serde(deserialize_with = "Pod::from_list_field")]
     bare_pods: Vec<Pod>,
@@ -49,33 +52,31 @@ struct Record {
     /// What is left to do if the command is an undo.
     #[serde(skip_serializing_if = "Option::is_none")]
     undo: Option<UndoPlan>,
-    /// The undo has only the release left. Pods may have written since.
+    /// Up to format 3: the undo has only the release left.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_undone: bool,
     #[serde(skip_serializing_if = "others::HeldUsers::is_empty")]
     others: others::HeldUsers,
 }
 
-impl Record {
-    fn needed_format(&self) -> u32 {
-        if !self.others.is_empty() {
-            OTHERS_FORMAT
-        } else if self.undo.is_some() {
-            UNDO_FORMAT
-        } else {
-            FORMAT
-        }
-    }
-}
-
 #[derive(Debug, Clone, Default)]
-pub(super) struct Hold {
+pub struct Hold {
     /// With the version that was written last: a command that takes over makes the next write fail.
     metadata: ObjectMeta,
     record: Record,
+    /// This command has written it.
+    is_own: bool,
 }
 
 impl Hold {
+    pub(super) fn checkpoint(&self) -> Option<&Checkpoint> {
+        self.record.checkpoint.as_ref()
+    }
+
+    fn operation(&self) -> Option<&Operation> {
+        Some(&self.checkpoint()?.operation)
+    }
+
     pub(super) fn claims(&self) -> impl Iterator<Item = ObjectKey> {
         self.record
             .claims
@@ -117,12 +118,16 @@ impl Hold {
     }
 
     pub(super) fn is_undone(&self) -> bool {
-        self.record.is_undone
+        self.checkpoint().is_some_and(Checkpoint::is_releasing)
     }
 
     /// The release stores this first.
     pub(super) fn set_undone(&mut self) {
-        self.record.is_undone = true;
+        self.record.checkpoint = Some(Checkpoint {
+            operation: Operation::Undo,
+            finished: Vec::new(),
+            begun: Some(crate::operation::RELEASE.to_owned()),
+        });
     }
 
     /// Records a Pod that no controller would create again.
@@ -184,23 +189,17 @@ impl Holds {
         }
     }
 
-    /// What an interrupted command left for one of these claims, which are of one namespace; or else nothing.
+    /// Opens a hold and takes it over, for a command that records no checkpoint.
     pub(super) async fn resume(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
-        let mut hold = self.find_hold(claims).await?;
-        let has_undo = hold.record.undo.is_some() && !hold.record.is_undone;
-        if has_undo {
-            // It cannot be finished if its node has died.
-            self.dialog.ask("An undo of this claim was interrupted. Unless you run it again, the images may not fit the data. Give it up?".to_owned()).await.map_err(HoldError::Declined)?;
-        }
+        let mut hold = self.open(claims).await?;
         self.take_over(&mut hold).await?;
-        hold.record.undo = None;
-        hold.record.is_undone = false;
+        (hold.record.undo, hold.record.checkpoint) = (None, None);
         Ok(hold)
     }
 
     /// Makes this command the owner of a hold that [`Self::find_hold`] has found, if any.
     pub(super) async fn take_over(&self, hold: &mut Hold) -> Result<(), HoldError> {
-        if !hold.exists() {
+        if !hold.exists() || hold.is_own {
             return Ok(());
         }
         self.dialog.note("continuing an interrupted command");
@@ -208,36 +207,8 @@ impl Holds {
         self.replace_volumes(hold).await
     }
 
-    /// Like [`Self::resume`], but only reads.
-    pub(super) async fn find_hold(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
-        for config in self
-            .client
-            .list::<ConfigMap>(Some(NAMESPACE), &ListParams::labels(keys::VOLUME_HOLD))
-            .await?
-        {
-            let record: Record = serde_json::from_str(
-                config
-                    .data
-                    .unwrap_or_default()
-                    .get(KEY)
-                    .map_or("{}", String::as_str),
-            )?;
-            let hold = Hold {
-                metadata: config.metadata,
-                record,
-            };
-            if hold.claims().any(|claim| claims.contains(&claim)) {
-                if ![FORMAT, UNDO_FORMAT, OTHERS_FORMAT].contains(&hold.record.format) {
-                    return Err(HoldError::NewerFormat);
-                }
-                return Ok(hold);
-            }
-        }
-        Ok(Hold::default())
-    }
-
     pub(super) async fn save(&self, hold: &mut Hold) -> Result<(), HoldError> {
-        hold.record.format = hold.record.needed_format();
+        hold.record.format = FORMAT;
         // A write that changes nothing would keep the version.
         let data = [
             (KEY.to_owned(), json!(hold.record).to_string()),
@@ -251,9 +222,11 @@ impl Holds {
         let written = if hold.exists() {
             self.client.update(&config).await
         } else {
-            let digest = sampan_pki::join::authority_hash(
-                &json!([hold.record.namespace, hold.record.claims.iter().min()]).to_string(),
-            );
+            let subject = match hold.record.claims.iter().min() {
+                Some(claim) => json!([hold.record.namespace, claim]),
+                None => json!(hold.operation()),
+            };
+            let digest = sampan_pki::join::authority_hash(&subject.to_string());
             (config.metadata.namespace, config.metadata.name) = (
                 Some(NAMESPACE.into()),
                 Some(format!("sampan-volume-hold-{digest:.16}")),
@@ -272,6 +245,7 @@ impl Holds {
             }
             written => written?.metadata,
         };
+        hold.is_own = true;
         *remembered() = Some(hold.clone());
         Ok(())
     }
@@ -351,8 +325,12 @@ impl Holds {
         Ok(())
     }
 
-    /// Lets the Pods start, and returns the volumes.
+    /// Lets the Pods start, leaves an empty hold, and returns the volumes.
     pub(super) async fn release(&self, hold: &mut Hold) -> Result<Vec<Volume>, HoldError> {
+        if !hold.exists() {
+            *hold = Hold::default();
+            return Ok(Vec::new());
+        }
         self.save(hold).await?;
         for claim in hold.claims() {
             remove_reader(&self.client, &self.dialog, &claim).await?;
@@ -402,6 +380,7 @@ impl Holds {
                 .await,
         )?;
         *self.hold.lock() = None;
+        *hold = Hold::default();
         Ok(volumes)
     }
 
@@ -410,13 +389,14 @@ impl Holds {
         let Some(mut hold) = self.hold.lock().take() else {
             return;
         };
-        match !hold.record.is_committed && self.release(&mut hold).await.is_ok() {
-            true => self
-                .dialog
-                .note("no data was replaced; the Pods start again"),
-            false => self
-                .dialog
-                .note("the Pods stay stopped: run the command again to finish it"),
+        if hold.record.claims.is_empty() {
+            // It has stopped nothing. A record that stays is taken over by the next run.
+            drop(self.release(&mut hold).await);
+        } else if !hold.record.is_committed && self.release(&mut hold).await.is_ok() {
+            self.dialog
+                .note("no data was replaced; the Pods start again");
+        } else {
+            self.dialog.note(STILL_STOPPED);
         }
     }
 }
@@ -479,11 +459,10 @@ mod tests {
             "barePods": [], "replacements": [], "others": {"paths": {"pi": ["/srv/a"]}, "jobs": [["archive", "web"]]}});
         let record: Record = serde_json::from_value(stored.clone()).unwrap();
         assert_eq!(json!(record), stored);
-        assert_eq!(record.needed_format(), 3);
     }
 
     #[test]
-    fn format_2_is_read_and_only_an_undo_needs_it() {
+    fn format_2_is_read() {
         let [old, new] =
             ["1", "2"].map(|tag| json!({"name": format!("web:{tag}"), "id": tag, "digest": ""}));
         let update = json!({"id": "7f", "kind": "update", "time": "2027-01-01T00:00:00Z", "pod": "p",
@@ -491,10 +470,7 @@ mod tests {
         let stored = json!({"format": 2, "namespace": "home", "claims": ["a"], "hadPods": true, "isCommitted": true,
             "barePods": [], "replacements": [], "isUndone": true,
             "undo": {"updates": {"a": update}, "images": {"Pod/p/c": {"from": new, "to": old}}, "jobs": []}});
-        let mut record: Record = serde_json::from_value(stored.clone()).unwrap();
+        let record: Record = serde_json::from_value(stored.clone()).unwrap();
         assert_eq!(json!(record), stored);
-        assert_eq!(record.needed_format(), 2);
-        record.undo = None;
-        assert_eq!(record.needed_format(), 1);
     }
 }

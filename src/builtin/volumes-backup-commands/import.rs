@@ -150,7 +150,7 @@ pub(super) async fn finish_import(
     let retained_name = retained.metadata.name.clone().unwrap_or_default();
     holds.commit(&mut hold, vec![replacement, retained]).await?;
     holds.delete_misplaced_pods(source).await?;
-    holds.start_pods(hold).await?;
+    holds.start_pods(&mut hold).await?;
 
     dialog.note(&format!(
         "run `{}` now, because earlier backups of the cluster refer to the original",

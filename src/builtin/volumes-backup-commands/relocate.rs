@@ -56,7 +56,7 @@ pub async fn relocate(
             Title::of(&claim.namespace, &claim.name)
         ));
         if hold.exists() {
-            holds.start_pods(hold).await?;
+            holds.start_pods(&mut hold).await?;
         }
         return Ok(Vec::new());
     }
@@ -137,7 +137,7 @@ pub async fn relocate(
     stop_pods(admin, &mut hold, &volumes, &command, &dead, Jobs::of(app)).await?;
     moving.extend(capture_stopped(&cluster.client, tasks, &present).await?);
     let placed = transfer(admin, &mut hold, &moving, &[], &target).await?;
-    holds.start_pods(hold).await?;
+    holds.start_pods(&mut hold).await?;
     Ok(placed)
 }
 

@@ -105,7 +105,7 @@ pub(super) async fn replace(
         // Before the Pods start, which may mount them.
         restore_files_of(&cluster.client, tasks, dialog, contents).await;
     }
-    holds.start_pods(hold).await?;
+    holds.start_pods(&mut hold).await?;
     for (_, source) in plan {
         forget_source(cluster, tasks, dialog, source).await;
     }

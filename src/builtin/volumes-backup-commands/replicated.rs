@@ -94,7 +94,7 @@ pub(super) async fn switch_over(
         .await?;
         all.push(placed(&volume.spec.claim, &volume, source.to_owned()));
     }
-    holds.start_pods(hold).await?;
+    holds.start_pods(&mut hold).await?;
     Ok(all)
 }
 

@@ -38,7 +38,7 @@ pub async fn restore(
         dialog,
     } = admin;
     let copies = copies(cluster, tasks, dialog, claims, selection).await?;
-    let hold = holds.resume(claims).await?;
+    let mut hold = holds.resume(claims).await?;
     let (mut observed, mut errors) = (Vec::new(), Vec::new());
     for claim in claims {
         name_alternatives(dialog, &copies, claim, selection);
@@ -100,7 +100,7 @@ pub async fn restore(
     if !plan.replace.is_empty() {
         placed.extend(replace(admin, hold, &plan.replace, selection, app).await?);
     } else if hold.exists() && errors.is_empty() {
-        holds.start_pods(hold).await?;
+        holds.start_pods(&mut hold).await?;
     }
 
     // What may still lack files must not become the last good snapshot before the owner has seen it.

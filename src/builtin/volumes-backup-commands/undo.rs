@@ -209,9 +209,9 @@ pub async fn undo(
     // A Job gets no new Pod that could be awaited.
     let gets_pod = |name: &String| !name.starts_with("CronJob/");
     match &request.subject {
-        UndoSubject::Workload(name) if gets_pod(name) => holds.start_pods(hold).await?,
+        UndoSubject::Workload(name) if gets_pod(name) => holds.start_pods(&mut hold).await?,
         UndoSubject::App(_, workloads) if workloads.iter().any(gets_pod) => {
-            holds.start_pods(hold).await?
+            holds.start_pods(&mut hold).await?
         }
         _ => drop(holds.release(&mut hold).await?),
     }

@@ -105,8 +105,9 @@ impl Holds {
     }
 
     /// Ends the hold, and waits until a Pod runs again.
-    pub(crate) async fn start_pods(&self, mut hold: Hold) -> Result<(), HoldError> {
-        let volumes = self.release(&mut hold).await?;
+    pub(crate) async fn start_pods(&self, held: &mut Hold) -> Result<(), HoldError> {
+        let hold = held.clone();
+        let volumes = self.release(held).await?;
         if !hold.record.had_pods {
             return Ok(());
         }

@@ -121,7 +121,7 @@ pub async fn convert_to_replicated(
         .ok()
         .and_then(|outcome| outcome.replaced)
         .unwrap_or_else(|| volume.path.clone());
-    holds.start_pods(hold).await?;
+    holds.start_pods(&mut hold).await?;
     dialog.note(&format!(
         "run `{}` now, because earlier backups of the cluster refer to the former directory",
         command!("sampan backup")
@@ -258,7 +258,7 @@ pub async fn convert_to_local(
         &path,
     )?;
     holds.commit(&mut hold, vec![local]).await?;
-    holds.start_pods(hold).await?;
+    holds.start_pods(&mut hold).await?;
 
     note_trashed(dialog, name);
     let source = "its data in a local-path volume".to_owned();
@@ -338,12 +338,12 @@ async fn stop_and_copy(
 async fn finish_unchanged(
     holds: &Holds,
     dialog: &Dialog,
-    hold: Hold,
+    mut hold: Hold,
     note: &str,
 ) -> anyhow::Result<Vec<RestoredVolume>> {
     dialog.note(note);
     if hold.exists() {
-        holds.start_pods(hold).await?;
+        holds.start_pods(&mut hold).await?;
     }
     Ok(Vec::new())
 }

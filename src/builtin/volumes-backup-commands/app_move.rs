@@ -3,6 +3,10 @@
 //! The originals stay untouched. Until the PersistentVolumes are replaced, in one recorded step, the app can start on them again.
 
 mod checks;
+#[cfg(test)]
+pub(crate) mod model;
+mod runner;
+mod steps;
 mod workloads;
 
 use std::collections::BTreeSet;
@@ -10,8 +14,8 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Namespace, Node};
+use sampan_client::Resource as _;
 use sampan_client::nodes::annotation;
-use sampan_client::{Patch, Resource as _};
 use sampan_message::command;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
@@ -20,25 +24,24 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::app_move::AppMove;
 use sampan_volumes_backup_core::plan::app_move::placement::NewHome;
 use sampan_volumes_backup_core::plan::relocate::{self, MovePlan};
-use sampan_volumes_backup_core::plan::source::{Copies, Source};
+use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::project_files::{ProjectFiles, RecordLocation};
 use sampan_volumes_backup_repository::restic::Restic;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::backup::{capture, snapshot_restored};
-use crate::choice::confirm_choice;
 use crate::hold::Hold;
 use crate::hold::pods::Jobs;
-use crate::project_files::{delete_orphaned_files, restore_files_on, share_file_key};
-use crate::relocate::{capture_stopped, confirm_loss, relocate, transfer};
-use crate::stop::{check_can_hold, stop_pods};
-use crate::undo::backup::back_up_cluster;
+use crate::operation::{Operation, Plan, execute};
+use crate::relocate::runner::Mover;
+use crate::relocate::steps::{MoveStep, loss};
+use crate::relocate::{choice_questions, loss_question};
+use crate::stop::check_can_hold;
 use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks};
-use checks::{
-    check_destination, check_files_are_recorded, check_other_users, hand_over_files, plan_move,
-    unrecorded_changes,
-};
-use workloads::{await_arrival, repoint_services, resume_own_jobs, suspend_own_jobs};
+use checks::{check_destination, check_files_are_recorded, check_other_users, plan_move};
+use runner::AppMover;
+use steps::{AppStep, Scope};
+
+const NOT_MOVED: &str = "nothing was moved";
 
 /// The arguments of an app's move.
 pub struct MoveRequest {
@@ -54,7 +57,7 @@ struct Journey<'a> {
     app: &'a AppContents,
     to: &'a str,
     left_behind: &'a [PathBuf],
-    destination: Value,
+    destination: Node,
     /// A project's node and the record of its files there, unless that is the destination already.
     home: Option<String>,
     files: Option<ProjectFiles>,
@@ -80,6 +83,11 @@ impl Journey<'_> {
         [&self.plan.volumes[..], &self.plan.shared].concat()
     }
 
+    /// Whether anything is not on the destination yet.
+    fn has_work(&self) -> bool {
+        !self.held().is_empty() || !self.plan.replicated.is_empty() || self.home.is_some()
+    }
+
     fn single_file_paths(&self) -> Vec<PathBuf> {
         Vec::from_iter(self.single_files.iter().map(|volume| volume.path.clone()))
     }
@@ -87,6 +95,14 @@ impl Journey<'_> {
     fn record_on(&self, node: &str) -> RecordLocation {
         RecordLocation::of(&self.app.app.namespace, node)
     }
+}
+
+/// What the checks of a move have found.
+struct Findings {
+    copies: Copies,
+    sources: MovePlan,
+    /// What the owner should know of other apps and versions.
+    remarks: Vec<String>,
 }
 
 /// Returns the lines of the summary.
@@ -101,46 +117,58 @@ pub async fn move_app(
         holds,
         dialog,
     } = admin;
+    let mut hold = holds.open(&app.claim_keys()).await?;
+    let observed = async {
+        let journey = observe_move(cluster, tasks, app, request, &hold).await?;
+        anyhow::Ok((check_move(cluster, tasks, dialog, &journey).await?, journey))
+    }
+    .await;
+    if observed.is_err() {
+        holds.offer_to_end(&mut hold).await;
+    }
+    let (findings, journey) = observed.context(NOT_MOVED)?;
 
-    // First, because an interrupted run may have deleted a PersistentVolume and not yet created it again.
-    let mut hold = holds.resume(&app.claim_keys()).await?;
-    let journey = observe_move(cluster, tasks, app, request, &hold)
+    let held = journey.held();
+    let digest = |files| {
+        format!(
+            "{:.16}",
+            sampan_pki::join::authority_hash(&json!(files).to_string())
+        )
+    };
+    let files = journey.files.as_ref().map(digest);
+    let steps = steps::steps(&Scope {
+        plan: &journey.plan,
+        held: &held,
+        sources: &findings.sources,
+        is_project: journey.is_project(),
+        has_work: journey.has_work(),
+        files: files.as_deref(),
+        has_single_files: !journey.single_files.is_empty(),
+        is_committed: hold.is_committed(),
+    });
+    let operation = Operation::MoveApp {
+        to: request.to.clone(),
+    };
+    let confirmed = Plan::new(operation, steps, hold.checkpoint())
+        .confirm(|steps| dialog.ask_all(questions(dialog, steps, &journey, &findings)))
         .await
-        .context("nothing was moved")?;
-    let to = journey.to;
+        .context(NOT_MOVED)?;
 
-    let mut placed = Vec::new();
-    let has_work =
-        !journey.held().is_empty() || !journey.plan.replicated.is_empty() || journey.home.is_some();
-    if has_work {
-        let sources = prepare_move(cluster, tasks, dialog, &journey)
-            .await
-            .context("nothing was moved")?;
-        placed = carry(admin, &mut hold, &journey, sources).await?;
-    }
-    settle(admin, &mut hold, &journey).await?;
-    if !has_work {
-        return Ok(vec![format!("{} is on node {to}.", app.title)]);
-    }
-
-    // A service without a volume has run until the new one replaced it.
-    if let Some(changes) = unrecorded_changes(tasks, &journey)
-        .await
-        .unwrap_or_else(|error| Some(format!("{error:#}")))
-    {
-        dialog.note(&format!("warning: node {to} has the project's files as the last `up` saved them, without this on the old node: {changes}"));
-    }
-    if journey.is_project() {
-        delete_orphaned_files(&cluster.client, &app.app.namespace, to).await?;
-    }
-    snapshot_restored(cluster, tasks, dialog, &placed).await;
-    if let Err(error) = back_up_cluster(&cluster.client, dialog).await {
-        dialog.note(&format!(
-            "warning: the cluster's last backup has the app on its old node, so run `{}`: {error}",
-            command!("sampan backup now")
-        ));
-    }
-    Ok(summary(&journey, &placed))
+    let mut runner = AppMover {
+        admin,
+        journey: &journey,
+        sources: &findings.sources,
+        volumes: Mover::new(
+            admin,
+            &journey.destination,
+            &journey.command,
+            &journey.dead,
+            Jobs::Suspend,
+        ),
+    };
+    hold.add_claims(&held);
+    execute(confirmed, holds, &mut hold, &mut runner).await?;
+    Ok(summary(&journey, &runner.volumes.placed))
 }
 
 async fn observe_move<'a>(
@@ -209,14 +237,6 @@ async fn observe_move<'a>(
         }
     }
     let mut command = format!("sampan app move {} --to {to}", app.app.arguments());
-    // A run with other flags goes to the same node all the same.
-    let beginnings = [" ", "`"].map(|next| format!("`{command}{next}"));
-    let is_held_for_this = |volume: &Volume| {
-        let reason = volume.hold().unwrap_or_default();
-        beginnings
-            .iter()
-            .any(|beginning| reason.starts_with(beginning))
-    };
     for (flag, paths) in [
         ("--leave-behind", &request.left_behind),
         ("--shared", &request.shared),
@@ -232,24 +252,34 @@ async fn observe_move<'a>(
         app,
         to,
         left_behind: &request.left_behind,
-        destination: destination.clone(),
+        destination: Node::from_tree(destination)?,
         files: files.filter(|_| home.is_some()),
         home,
         new_home,
         dead,
-        is_resumed: hold.is_committed() && plan.volumes.iter().all(is_held_for_this),
+        is_resumed: steps::is_resumed(hold.checkpoint(), hold.is_committed(), to, &plan.volumes),
         command,
         plan,
     })
 }
 
-/// Checks, asks, and uploads the bulk of the data while the app still runs.
-async fn prepare_move(
+async fn check_move(
     cluster: &Cluster,
     tasks: &Tasks,
     dialog: &Dialog,
     journey: &Journey<'_>,
-) -> anyhow::Result<MovePlan> {
+) -> anyhow::Result<Findings> {
+    if !journey.has_work() {
+        let sources = MovePlan {
+            present: Vec::new(),
+            lost: Vec::new(),
+        };
+        return Ok(Findings {
+            copies: Copies::default(),
+            sources,
+            remarks: Vec::new(),
+        });
+    }
     let volumes = &journey.plan.volumes;
     check_can_hold(cluster, &journey.held()).await?;
     let mut remarks = check_other_users(cluster, tasks, dialog, journey).await?;
@@ -265,140 +295,50 @@ async fn prepare_move(
     let sources = relocate::sources(volumes, &journey.dead, &copies, &Selection::default())?;
     check_destination(cluster, tasks, journey, &sources).await?;
     remarks.extend(checks::version_changes(cluster, tasks, journey, &sources).await?);
-
-    dialog.ask(question(journey, &remarks)).await?;
-    for (volume, source) in &sources.lost {
-        confirm_choice(
-            dialog,
-            &copies.of_volume(&volume.name),
-            &volume.claim,
-            source,
-            Some(journey.app),
-        )
-        .await?;
-    }
-    confirm_loss(dialog, &sources.lost, journey.to, Some(journey.app)).await?;
-
-    for node in BTreeSet::from_iter(sources.present.iter().map(|volume| &volume.node)) {
-        let own = sources.present.iter().filter(|volume| volume.node == *node);
-        capture(&cluster.client, tasks, &Vec::from_iter(own.cloned()), &[]).await?;
-    }
-    // Again, now that the sizes and disks are known.
-    check_destination(cluster, tasks, journey, &sources).await?;
-    hand_over_files(&cluster.client, tasks, dialog, journey).await?;
-    if !journey.single_files.is_empty() {
-        let nodes = journey
-            .single_files
-            .iter()
-            .map(|volume| volume.node.as_str());
-        let nodes = Vec::from_iter(BTreeSet::from_iter(nodes.chain([journey.to])));
-        share_file_key(&cluster.client, &journey.app.app.namespace, &nodes).await?;
-    }
-    Ok(sources)
+    Ok(Findings {
+        copies,
+        sources,
+        remarks,
+    })
 }
 
-/// Stops the app, and puts its data on the destination.
-async fn carry(
-    admin: &Admin,
-    hold: &mut Hold,
+/// None if the steps only finish what the owner has agreed to before.
+fn questions(
+    dialog: &Dialog,
+    steps: &[AppStep<'_>],
     journey: &Journey<'_>,
-    sources: MovePlan,
-) -> anyhow::Result<Vec<RestoredVolume>> {
-    let Admin {
-        cluster,
-        tasks,
-        holds,
-        ..
-    } = admin;
-    let volumes = &journey.held();
-    let mut placed = Vec::new();
-    suspend_own_jobs(cluster, holds, hold, journey).await?;
-    if !volumes.is_empty() {
-        tasks.cancel_stale_tasks(journey.to, volumes).await?;
-        stop_pods(
-            admin,
-            hold,
-            volumes,
-            &journey.command,
-            &journey.dead,
-            Jobs::Suspend,
-        )
-        .await?;
-        // The app may have written to a mounted file as it ended.
-        check_files_are_recorded(tasks, journey).await?;
-
-        let mut moving: Vec<(Volume, Source)> = sources.lost;
-        moving.extend(capture_stopped(&cluster.client, tasks, &sources.present).await?);
-        moving.sort_by(|(one, _), (other, _)| one.path.cmp(&other.path));
-        placed = transfer(
-            admin,
-            hold,
-            &moving,
-            &journey.plan.shared,
-            &Node::from_tree(&journey.destination)?,
-        )
-        .await?;
+    findings: &Findings,
+) -> Vec<String> {
+    if !steps
+        .iter()
+        .any(|step| matches!(step, AppStep::SuspendJobs | AppStep::MoveReplicated(_)))
+    {
+        return Vec::new();
     }
-
-    Ok(placed)
-}
-
-/// Makes the destination the project's node, and starts the app there.
-async fn settle(admin: &Admin, hold: &mut Hold, journey: &Journey<'_>) -> anyhow::Result<()> {
-    let Admin {
-        cluster,
-        tasks,
-        holds,
+    let lost = Vec::from_iter(steps.iter().filter_map(|step| match step {
+        AppStep::Volumes(step) => loss(step),
+        _ => None,
+    }));
+    let mut all = vec![question(steps, journey, &findings.remarks)];
+    all.extend(choice_questions(
         dialog,
-    } = admin;
-    if journey.is_project() {
-        // An `up --node` may have come between an interruption and this run.
-        let record = journey.record_on(journey.to);
-        if journey.files.is_some()
-            || (hold.is_committed()
-                && ProjectFiles::load(&cluster.client, &record.name)
-                    .await?
-                    .is_some())
-        {
-            let report = restore_files_on(&cluster.client, tasks, dialog, &record).await?;
-            anyhow::ensure!(
-                report.conflicts.is_empty() && !report.awaits_volumes,
-                report.describe_restore(journey.to).join(" ")
-            );
-        }
-        if !journey.single_files.is_empty() {
-            share_file_key(&cluster.client, &journey.app.app.namespace, &[journey.to]).await?;
-        }
-        repoint_services(cluster, dialog, journey).await?;
-        let patch = Patch::Merge(
-            json!({"metadata": {"annotations": {keys::COMPOSE_HOME_NODE: journey.to}}}),
-        );
-        cluster
-            .client
-            .patch::<Namespace>(None, &journey.app.app.namespace, &patch)
-            .await?;
-    }
-    if hold.exists() {
-        holds.release(hold).await?;
-    }
-    resume_own_jobs(cluster, journey).await?;
-    for volume in &journey.plan.replicated {
-        relocate(
-            admin,
-            &volume.claim,
-            journey.to,
-            &Selection::default(),
-            Some(journey.app),
-        )
-        .await?;
-    }
-    await_arrival(cluster, dialog, journey).await
+        &findings.copies,
+        &lost,
+        Some(journey.app),
+    ));
+    all.extend(loss_question(dialog, &lost, journey.to, Some(journey.app)));
+    all
 }
 
-fn question(journey: &Journey<'_>, remarks: &[String]) -> String {
+fn question(steps: &[AppStep<'_>], journey: &Journey<'_>, remarks: &[String]) -> String {
     let Journey { app, to, plan, .. } = journey;
     let mut text = format!("This stops {}, and starts it on node {to}.", app.title);
-    for volume in plan.volumes.iter().chain(&plan.replicated) {
+    for step in steps {
+        let (AppStep::Volumes(MoveStep::Install(volume, _)) | AppStep::MoveReplicated(volume)) =
+            step
+        else {
+            continue;
+        };
         text += &format!(
             "\n  {} moves from node {}",
             app.claims[&volume.claim.name], volume.node
@@ -445,6 +385,9 @@ fn question(journey: &Journey<'_>, remarks: &[String]) -> String {
 
 fn summary(journey: &Journey<'_>, placed: &[RestoredVolume]) -> Vec<String> {
     let Journey { app, to, .. } = journey;
+    if !journey.has_work() {
+        return vec![format!("{} is on node {to}.", app.title)];
+    }
     let mut lines = vec![format!("Moved {} to node {to}.", app.title)];
     if placed.is_empty() && journey.is_resumed {
         lines.push(

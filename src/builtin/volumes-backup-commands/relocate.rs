@@ -1,12 +1,14 @@
 //! `sampan volume move`.
 
+pub(crate) mod runner;
+pub(crate) mod steps;
+
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use sampan_client::{Client, ObjectKey, optional, pod};
 use sampan_message::{Title, command};
-use sampan_types::backup::Consistency;
 use sampan_types::keys;
 use sampan_volumes::REPLACED;
 use sampan_volumes::local_storage::PROVISIONED_BY;
@@ -17,15 +19,28 @@ use sampan_volumes_backup_core::task::{self, Action, Destination};
 use sampan_volumes_backup_core::{Volume, group_of, uses_any};
 use sampan_volumes_backup_repository::restic::Restic;
 
-use crate::backup::capture;
-use crate::choice::confirm_choice;
+use crate::choice::question_of_choice;
 use crate::hold::pods::Jobs;
 use crate::hold::{Hold, authored};
-use crate::install::install;
-use crate::replicated::switch_over;
-use crate::stop::{check_can_hold, stop_pods};
+use crate::operation::{Operation, Plan, execute};
+use crate::stop::check_can_hold;
 use crate::users::describe_other_users;
 use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks, destination};
+use runner::Mover;
+use steps::MoveStep;
+
+/// A move, as it was observed before the question.
+#[derive(Default)]
+struct Relocation {
+    /// Those that are not on the target yet.
+    volumes: Vec<Volume>,
+    /// `None` unless they go through the repository.
+    sources: Option<MovePlan>,
+    copies: Copies,
+    dead: Vec<String>,
+    /// The lines about other apps, if one of those loses access to the data.
+    stranded: Option<String>,
+}
 
 /// Moves a claim's volume together with the others of its Pods. `selection` applies if their node is dead.
 pub async fn relocate(
@@ -37,46 +52,79 @@ pub async fn relocate(
 ) -> anyhow::Result<Vec<RestoredVolume>> {
     let Admin {
         cluster,
-        tasks,
         holds,
         dialog,
+        ..
     } = admin;
     let target = cluster
         .client
         .get_opt::<Node>(None, to)
         .await?
         .with_context(|| format!("there is no node {to}"))?;
-    let mut hold = holds.resume(std::slice::from_ref(claim)).await?;
-    let pods = cluster.pods(&claim.namespace).await?;
-    let mut volumes = group(cluster, claim, &hold, &pods).await?;
-    volumes.retain(|volume| volume.node != to);
-    if volumes.is_empty() {
-        dialog.note(&format!(
-            "claim {} is on node {to} already",
-            Title::of(&claim.namespace, &claim.name)
-        ));
-        if hold.exists() {
-            holds.start_pods(&mut hold).await?;
-        }
-        return Ok(Vec::new());
+    let mut hold = holds.open(std::slice::from_ref(claim)).await?;
+    let observed = observe(admin, claim, &target, selection, &hold, app).await;
+    if observed.is_err() {
+        holds.offer_to_end(&mut hold).await;
     }
-    check_can_hold(cluster, &volumes).await?;
-    pods.iter()
-        .filter(|pod| uses_any(pod, &volumes))
-        .try_for_each(|pod| check_fits(pod, &target))?;
-    anyhow::ensure!(tasks.is_alive(to).await?, "node {to} is not ready");
+    let found = observed?;
+
+    let steps = steps::volume_move(&found.volumes, found.sources.as_ref());
+    let operation = Operation::MoveVolume { to: to.to_owned() };
+    let confirmed = Plan::new(operation, steps, hold.checkpoint())
+        .confirm(|steps| dialog.ask_all(questions(dialog, steps, &found, to, selection, app)))
+        .await?;
+
     let command = format!(
         "sampan volume move {} -n {} --to {to}{}",
         claim.name,
         claim.namespace,
         selection.options()
     );
+    let mut mover = Mover::new(admin, &target, &command, &found.dead, Jobs::of(app));
+    hold.add_claims(&found.volumes);
+    execute(confirmed, holds, &mut hold, &mut mover).await?;
+    Ok(mover.placed)
+}
+
+async fn observe(
+    admin: &Admin,
+    claim: &ObjectKey,
+    target: &Node,
+    selection: &Selection,
+    hold: &Hold,
+    app: Option<&AppContents>,
+) -> anyhow::Result<Relocation> {
+    let Admin {
+        cluster,
+        tasks,
+        dialog,
+        ..
+    } = admin;
+    let to = sampan_client::nodes::name(target);
+    let pods = cluster.pods(&claim.namespace).await?;
+    let mut volumes = group(cluster, claim, hold, &pods).await?;
+    volumes.retain(|volume| volume.node != to);
+    if volumes.is_empty() {
+        dialog.note(&format!(
+            "claim {} is on node {to} already",
+            Title::of(&claim.namespace, &claim.name)
+        ));
+        return Ok(Relocation::default());
+    }
+    check_can_hold(cluster, &volumes).await?;
+    pods.iter()
+        .filter(|pod| uses_any(pod, &volumes))
+        .try_for_each(|pod| check_fits(pod, target))?;
+    anyhow::ensure!(tasks.is_alive(to).await?, "node {to} is not ready");
     if volumes.iter().all(|volume| volume.replicated().is_some()) {
         anyhow::ensure!(
             selection.at.is_none(),
             "a replicated volume moves with its present data; remove --at"
         );
-        return switch_over(admin, hold, &volumes, to, &command, app).await;
+        return Ok(Relocation {
+            volumes,
+            ..Relocation::default()
+        });
     }
     // These follow their Pods.
     volumes.retain(|volume| volume.replicated().is_none());
@@ -98,47 +146,47 @@ pub async fn relocate(
         ..Copies::default()
     };
     let copies = cluster.with_snapshots(copies, list).await?;
-    let MovePlan {
-        present,
-        lost: mut moving,
-    } = relocate::plan(&volumes, &dead, &copies, selection)?;
-    for (volume, source) in &moving {
+    let sources = relocate::plan(&volumes, &dead, &copies, selection)?;
+    for (volume, source) in &sources.lost {
         for line in copies.alternatives(&volume.claim, Some(source)) {
             dialog.note(&format!(
                 "note: {line} to `{}`",
                 command!("sampan volume restore")
             ));
         }
-        if selection.is_newest() {
-            confirm_choice(
-                dialog,
-                &copies.of_volume(&volume.name),
-                &volume.claim,
-                source,
-                app,
-            )
-            .await?;
-        }
     }
-    confirm_loss(dialog, &moving, to, app).await?;
     let (others, is_shared) = describe_other_users(cluster, tasks, dialog, &volumes, app).await?;
     if !is_shared && !others.is_empty() {
         dialog.note(others.trim_start());
     }
-    if is_shared {
-        dialog
-            .ask(format!(
-                "These apps stay where they are, and lose access to the data:{others}\nMove it?"
-            ))
-            .await?;
-    }
+    Ok(Relocation {
+        volumes,
+        sources: Some(sources),
+        copies,
+        dead,
+        stranded: is_shared.then_some(others),
+    })
+}
 
-    tasks.cancel_stale_tasks(to, &volumes).await?;
-    stop_pods(admin, &mut hold, &volumes, &command, &dead, Jobs::of(app)).await?;
-    moving.extend(capture_stopped(&cluster.client, tasks, &present).await?);
-    let placed = transfer(admin, &mut hold, &moving, &[], &target).await?;
-    holds.start_pods(&mut hold).await?;
-    Ok(placed)
+/// None unless data is given up, or another app loses it.
+fn questions(
+    dialog: &Dialog,
+    steps: &[MoveStep<'_>],
+    found: &Relocation,
+    to: &str,
+    selection: &Selection,
+    app: Option<&AppContents>,
+) -> Vec<String> {
+    let lost = Vec::from_iter(steps.iter().filter_map(steps::loss));
+    let mut all = Vec::new();
+    if selection.is_newest() {
+        all = choice_questions(dialog, &found.copies, &lost, app);
+    }
+    all.extend(loss_question(dialog, &lost, to, app));
+    all.extend(found.stranded.iter().map(|others| {
+        format!("These apps stay where they are, and lose access to the data:{others}\nMove it?")
+    }));
+    all
 }
 
 /// The claim's volume, the others of its Pods, and those of an interrupted command.
@@ -164,119 +212,41 @@ async fn group(
     Ok(volumes)
 }
 
-/// Asks before the volumes of a dead node are given up for their snapshots.
-pub(super) async fn confirm_loss(
+/// One for each source that is not proven to be its volume's newest copy.
+pub(super) fn choice_questions(
     dialog: &Dialog,
-    lost: &[(Volume, Source)],
+    copies: &Copies,
+    lost: &[(&Volume, &Source)],
+    app: Option<&AppContents>,
+) -> Vec<String> {
+    let question = |(volume, source): &(&Volume, &Source)| {
+        question_of_choice(
+            dialog,
+            &copies.of_volume(&volume.name),
+            &volume.claim,
+            source,
+            app,
+        )
+    };
+    lost.iter().filter_map(question).collect()
+}
+
+/// Asked before the volumes of a dead node are given up for their snapshots.
+pub(super) fn loss_question(
+    dialog: &Dialog,
+    lost: &[(&Volume, &Source)],
     to: &str,
     app: Option<&AppContents>,
-) -> anyhow::Result<()> {
-    let Some((first, _)) = lost.first() else {
-        return Ok(());
-    };
+) -> Option<String> {
+    let (first, _) = lost.first()?;
     let lines = lost
         .iter()
         .map(|(_, source)| format!("\n  {}", dialog.describe(source, app)));
-    dialog.ask(format!(
+    Some(format!(
         "Node {} cannot provide the data. What was written there after this is left behind:{}\nStart on node {to} with that?",
         first.node,
         String::from_iter(lines)
     ))
-    .await
-}
-
-/// Takes the last snapshots of volumes whose Pods have ended.
-pub(super) async fn capture_stopped(
-    client: &Client,
-    tasks: &Tasks,
-    volumes: &[Volume],
-) -> anyhow::Result<Vec<(Volume, Source)>> {
-    let mut sources = Vec::new();
-    for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
-        let group = Vec::from_iter(
-            volumes
-                .iter()
-                .filter(|volume| volume.node == *node)
-                .cloned(),
-        );
-        let captured = capture(client, tasks, &group, &[]).await?;
-        for volume in group {
-            let mut snapshots = captured.iter().map(|captured| &captured.snapshot);
-            let snapshot = snapshots.find(|snapshot| {
-                snapshot.volume == volume.name && snapshot.consistency == Consistency::Stopped
-            });
-            let snapshot = snapshot.with_context(|| {
-                format!(
-                    "something still writes to claim {}",
-                    Title::of_key(&volume.claim_name())
-                )
-            })?;
-            sources.push((volume, Source::whole(snapshot.clone())));
-        }
-    }
-    Ok(sources)
-}
-
-/// Restores the volumes on the target, and makes their PersistentVolumes refer to it. So do those of the `shared`
-/// directories, which it has already.
-pub(super) async fn transfer(
-    admin: &Admin,
-    hold: &mut Hold,
-    moving: &[(Volume, Source)],
-    shared: &[Volume],
-    target: &Node,
-) -> anyhow::Result<Vec<RestoredVolume>> {
-    let Admin {
-        cluster,
-        tasks,
-        holds,
-        dialog,
-    } = admin;
-    let to = target.metadata.name.as_deref().unwrap_or_default();
-    for (volume, source) in moving {
-        tasks.fetch(to, &moving_destination(volume), source).await?;
-    }
-    // Only a recorded hold tells the next run that the files in the owner's directories are this one's.
-    if moving.iter().any(|(volume, _)| volume.is_static) {
-        holds.commit(hold, Vec::new()).await?;
-    }
-    let mut placed = Vec::new();
-    let mut replacements = Vec::new();
-    for (volume, source) in moving {
-        let installed = install(
-            &cluster.client,
-            tasks,
-            dialog,
-            to,
-            &moving_destination(volume),
-            source,
-            None,
-        )
-        .await?;
-        // Anew, for its hold and its latest status.
-        let present = cluster.volume_of(&volume.claim).await?;
-        replacements.push(if volume.is_static {
-            moved_static(&present, target)?
-        } else {
-            moved(&present.object, target, &installed.path)?
-        });
-        placed.push(installed);
-    }
-    for volume in shared {
-        replacements.push(moved_static(
-            &cluster.volume_of(&volume.claim).await?,
-            target,
-        )?);
-    }
-    holds.commit(hold, replacements).await?;
-    for ((volume, _), installed) in moving.iter().zip(&mut placed) {
-        installed.replaced = Some(if volume.is_static {
-            format!("{}:{}", volume.node, volume.path.display())
-        } else {
-            retire(&cluster.client, tasks, dialog, hold, &volume.node, volume).await?
-        });
-    }
-    Ok(placed)
 }
 
 /// Has the node that a volume has left move its directory aside, and returns where to.

@@ -22,10 +22,8 @@ use sampan_volumes_replicated as replicated;
 use sampan_volumes_replicated::storage_in;
 use serde_json::{Value, json};
 
-use crate::hold::pods::Jobs;
-use crate::hold::{Hold, authored};
-use crate::stop::stop_pods;
-use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Tasks};
+use crate::hold::authored;
+use crate::{AppContents, Cluster, Dialog, RestoredVolume, Tasks};
 
 /// Longer than the controller waits before it tries another node.
 const MOUNT_TIMEOUT: Duration = Duration::from_mins(7);
@@ -37,65 +35,63 @@ const MESSAGE_DELAY: Duration = Duration::from_secs(15);
 #[error("{0}")]
 struct NoPlacement(String);
 
-/// Moves replicated volumes without a repository. Their Pods run until the node has a current copy of each.
-pub(super) async fn switch_over(
-    admin: &Admin,
-    mut hold: Hold,
+/// Whether the volume is mounted on that node, or about to be. Fails if it never will be.
+fn has_moved(volume: &ReplicatedVolume, to: &str) -> anyhow::Result<bool> {
+    anyhow::ensure!(
+        volume.primary() == Some(to) || volume.spec.move_to.is_some(),
+        "node {to} cannot hold a copy: it has failed to, or the quorum depends on it"
+    );
+    Ok(volume.primary() == Some(to))
+}
+
+/// Begins a move without a repository. Returns when the node has a current copy of each volume.
+pub(super) async fn replicate_to(
+    client: &Client,
+    dialog: &Dialog,
     volumes: &[Volume],
     to: &str,
-    command: &str,
-    app: Option<&AppContents>,
-) -> anyhow::Result<Vec<RestoredVolume>> {
-    let Admin {
-        cluster,
-        holds,
-        dialog,
-        ..
-    } = admin;
+) -> anyhow::Result<()> {
     let names = Vec::from_iter(volumes.iter().filter_map(Volume::replicated));
     for name in &names {
-        change_spec(&cluster.client, name, json!({"moveTo": to})).await?;
+        change_spec(client, name, json!({"moveTo": to})).await?;
     }
-    let is_there = |volume: &ReplicatedVolume| {
-        anyhow::ensure!(
-            volume.primary() == Some(to) || volume.spec.move_to.is_some(),
-            "node {to} cannot hold a copy: it has failed to, or the quorum depends on it"
-        );
-        Ok(volume.primary() == Some(to))
+    let has_copy = |volume: &ReplicatedVolume| {
+        volume
+            .state()
+            .is_some_and(|state| state.in_sync && state.assignment.standby.node == to)
     };
     for name in &names {
-        let has_copy = |volume: &ReplicatedVolume| {
-            volume
-                .state()
-                .is_some_and(|state| state.in_sync && state.assignment.standby.node == to)
-        };
-        wait_for(&cluster.client, dialog, name, |volume| {
-            Ok(is_there(volume)? || has_copy(volume))
+        wait_for(client, dialog, name, |volume| {
+            Ok(has_moved(volume, to)? || has_copy(volume))
         })
         .await?;
     }
+    Ok(())
+}
 
-    stop_pods(admin, &mut hold, volumes, command, &[], Jobs::of(app)).await?;
-    let mut all = Vec::new();
-    for name in names {
-        wait_for(&cluster.client, dialog, name, is_there).await?;
-        let volume = mounted(&cluster.client, dialog, name).await?;
-        // A failover or a forced switchover leaves the standby behind.
-        let source = if volume.state().is_some_and(|state| state.in_sync) {
-            "all of its data"
-        } else {
-            "all that had been flushed"
-        };
-        sampan_volumes_backup_core::annotate(
-            &cluster.client,
-            &volume.spec.persistent_volume,
-            json!({keys::VOLUME_NODE: to}),
-        )
-        .await?;
-        all.push(placed(&volume.spec.claim, &volume, source.to_owned()));
-    }
-    holds.start_pods(&mut hold).await?;
-    Ok(all)
+/// Ends that move, once the volume's Pods have stopped.
+pub(super) async fn await_switch_over(
+    client: &Client,
+    dialog: &Dialog,
+    volume: &Volume,
+    to: &str,
+) -> anyhow::Result<RestoredVolume> {
+    let name = volume.replicated().unwrap_or_default();
+    wait_for(client, dialog, name, |volume| has_moved(volume, to)).await?;
+    let volume = mounted(client, dialog, name).await?;
+    // A failover or a forced switchover leaves the standby behind.
+    let source = if volume.state().is_some_and(|state| state.in_sync) {
+        "all of its data"
+    } else {
+        "all that had been flushed"
+    };
+    sampan_volumes_backup_core::annotate(
+        client,
+        &volume.spec.persistent_volume,
+        json!({keys::VOLUME_NODE: to}),
+    )
+    .await?;
+    Ok(placed(&volume.spec.claim, &volume, source.to_owned()))
 }
 
 /// A ReplicatedVolume with the source's data, while the claim's Pods still run. `None` if the cluster cannot have

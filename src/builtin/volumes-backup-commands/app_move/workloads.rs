@@ -46,7 +46,6 @@ pub(super) async fn suspend_own_jobs(
     let mut jobs = moving_objects(cluster, journey).await?;
     jobs.retain(|object| object["kind"] == "Job" && !has_ended(object) && !is_suspended(object));
     let volumes = journey.held();
-    hold.add_claims(&volumes);
     for job in &jobs {
         if volumes.is_empty() {
             // There is no hold to remember it.

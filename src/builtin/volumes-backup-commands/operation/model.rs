@@ -380,7 +380,7 @@ pub fn interrupt_everywhere(
 
         // Ctrl-C, or a failure.
         let mut given_up = killed.clone();
-        if !given_up.is_committed() {
+        if given_up.hold.is_some() && !given_up.is_committed() {
             given_up.release().expect("nothing kills it");
             assert_eq!(
                 given_up.volumes, start.volumes,

@@ -147,8 +147,13 @@ impl Copies {
         if is_empty && last.is_some_and(|last| last.bytes == 0 && last.behind.is_empty()) {
             return None;
         }
-        let wiped = last.filter(|_| is_empty).map(NewerSnapshot::from);
-        self.newer_than(volume, position).or(wiped)
+        let wiped = last.filter(|_| is_empty);
+        // The data of a fresh start is newer than the snapshot which that start was behind.
+        if let Some(last) = wiped.filter(|last| last.bytes > 0 && !last.behind.is_empty()) {
+            return Some(last.into());
+        }
+        let newer = self.newer_than(volume, position);
+        newer.or(wiped.map(NewerSnapshot::from))
     }
 
     /// The last snapshot of the same volume that is proven newer than this one, or else this one.

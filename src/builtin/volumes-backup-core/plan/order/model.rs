@@ -3,8 +3,10 @@
 //!
 //! Machines die and return, disks are put back from images, clocks are wrong, and the claim, its namespace or the whole cluster
 //! is lost and restored. The claim is a `local-path` one or a bind mount. A content is the set of the writes that it has; the
-//! planners never see that.
+//! planners never see that. [`project`] has what the owner's own commands do to a project's directory.
 #![allow(clippy::unwrap_used)]
+
+mod project;
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};

@@ -1,0 +1,566 @@
+//! A seeded model of a project's `./data` on two machines, and one rule: the newest data is running, or the owner was told where
+//! it is.
+//!
+//! The project goes down and up, moves, is removed and returns, and its folder is deleted. The decisions are the real ones. The
+//! commands and the node's tasks that carry them out are imitated.
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use sampan_types::keys;
+use serde_json::json;
+
+use super::*;
+use crate::plan::wiped::Remains;
+
+const SEEDS: u64 = 300;
+const STEPS: usize = 60;
+const LINEAGE: &str = "ours";
+const BYTES_PER_WRITE: u64 = 100;
+
+/// A rule of version 0.7, which the model can use in place of the present one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OldRule {
+    /// `up` starts the app on whatever it finds.
+    UpComparesNothing,
+    /// A new PersistentVolume does not see the snapshots of the earlier one.
+    ANewUidHidesSnapshots,
+    /// `restore --namespace` neither fills a directory nor compares it.
+    AReturnTakesWhatIsThere,
+    /// The snapshots of a fresh start follow those of the earlier data.
+    ADirectoryHasOneLine,
+    /// A backup takes a directory that was emptied while its app was down for the newest data.
+    WhatIsBackedUpIsNewest,
+    /// What a move has carried counts as the newest, even if the volume was behind.
+    AMoveChoosesItsData,
+}
+
+const VERSION_0_7: &[OldRule] = &[
+    OldRule::UpComparesNothing,
+    OldRule::ANewUidHidesSnapshots,
+    OldRule::AReturnTakesWhatIsThere,
+    OldRule::ADirectoryHasOneLine,
+    OldRule::WhatIsBackedUpIsNewest,
+    OldRule::AMoveChoosesItsData,
+];
+
+/// What the owner, the app or the schedule does. What cannot be done at the time does nothing.
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    Write,
+    BackUp,
+    Prune,
+    Down,
+    /// On this node, unless the project has one.
+    Up(usize),
+    Move,
+    Remove,
+    /// From the file that the last removal has saved, or that this many removals before it.
+    Return(usize),
+    DeleteFolder(usize),
+    /// Deletes the files, and leaves the directory.
+    Wipe(usize),
+    /// `volume restore`, which chooses the snapshot.
+    Restore,
+    /// The first command that a warning names: `volume restore --snapshot`.
+    TakeNewer,
+    /// The second: `volume backup --as-newest`.
+    KeepPresent,
+}
+
+/// A breach of the rule, with the writes that it concerns.
+#[derive(Debug, PartialEq)]
+enum Breach {
+    RunsWithout(Content),
+    Pruned(Content),
+}
+
+/// The project's PersistentVolume.
+#[derive(Debug, Clone)]
+struct Binding {
+    uid: u64,
+    node: usize,
+    newer: Option<NewerSnapshot>,
+}
+
+#[derive(Default)]
+struct Machine {
+    /// `None` if the directory is missing.
+    files: Option<Content>,
+    /// The node has a spare record, so this outlives the folder.
+    position: Option<DirectoryPosition>,
+}
+
+#[derive(Default)]
+struct World {
+    old_rules: Vec<OldRule>,
+    serial: u64,
+    now: Timestamp,
+    machines: [Machine; 2],
+    /// `None` while the project is removed.
+    binding: Option<Binding>,
+    is_running: bool,
+    /// What each removal has saved.
+    removed: Vec<Binding>,
+    snapshots: Vec<Snapshot>,
+    /// By the IDs of the snapshots, the pruned ones too.
+    stored: BTreeMap<String, Content>,
+    /// The writes of the snapshots that messages have named since the app last had them.
+    told: Content,
+    /// The writes that the owner has decided against, in the knowledge of a copy that has them.
+    given_up: Content,
+    reached: BTreeSet<&'static str>,
+}
+
+impl World {
+    /// The app runs on the first machine, and has a snapshot of its data.
+    fn new(old_rules: &[OldRule]) -> Self {
+        let mut world = Self {
+            old_rules: old_rules.to_vec(),
+            now: Timestamp::constant(1_780_000_000, 0),
+            ..Self::default()
+        };
+        world.store(Snapshot {
+            host: CLUSTER.to_owned(),
+            ..Snapshot::default()
+        });
+        world.up(0);
+        world.write();
+        world.back_up(false);
+        world
+    }
+
+    fn follows(&self, rule: OldRule) -> bool {
+        self.old_rules.contains(&rule)
+    }
+
+    fn next(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
+    }
+
+    fn volume(&self) -> Option<Volume> {
+        let Binding { uid, node, .. } = self.binding.as_ref()?;
+        // Version 0.7 treated a project's directory like any other static volume.
+        let labels = (!self.follows(OldRule::ANewUidHidesSnapshots))
+            .then(|| json!({keys::COMPOSE_PROJECT: "home"}));
+        let object = json!({"metadata": {"uid": uid.to_string(), "labels": labels}});
+        Some(Volume {
+            node: NODES[*node].to_owned(),
+            is_static: true,
+            object: serde_json::from_value::<PersistentVolume>(object).unwrap(),
+            ..crate::tests::volume("data")
+        })
+    }
+
+    fn home(&mut self) -> &mut Machine {
+        &mut self.machines[self.binding.as_ref().unwrap().node]
+    }
+
+    fn present(&mut self) -> Content {
+        self.home().files.clone().unwrap_or_default()
+    }
+
+    fn remains(&mut self) -> Remains {
+        if self.is_running || !self.present().is_empty() {
+            return Remains::Data;
+        }
+        Remains::Nothing(0)
+    }
+
+    fn copies(&self) -> Copies {
+        Copies {
+            snapshots: self.snapshots.clone(),
+            cluster: LINEAGE.to_owned(),
+            ..Copies::default()
+        }
+    }
+
+    fn store(&mut self, snapshot: Snapshot) -> Snapshot {
+        let id = format!("{:08}", self.next());
+        let snapshot = Snapshot {
+            order: history::next(&self.snapshots, LINEAGE, self.serial),
+            cluster: LINEAGE.to_owned(),
+            consistency: Consistency::Frozen,
+            run: id.clone(),
+            id,
+            time: self.now,
+            uploaded: self.now,
+            ..snapshot
+        };
+        self.snapshots.push(snapshot.clone());
+        snapshot
+    }
+
+    /// The writes that the repository has.
+    fn backed_up(&self) -> Content {
+        let snapshots = self.snapshots.iter();
+        let contents = snapshots.filter_map(|snapshot| self.stored.get(&snapshot.id));
+        contents.flatten().copied().collect()
+    }
+
+    /// A message names this snapshot.
+    fn tell(&mut self, id: &str) {
+        self.told.extend(self.stored.get(id).into_iter().flatten());
+    }
+
+    /// Sets what `sampan status` says of the volume.
+    fn warn(&mut self, newer: Option<NewerSnapshot>) {
+        if let Some(newer) = &newer {
+            self.tell(&newer.id);
+        }
+        self.binding.as_mut().unwrap().newer = newer;
+    }
+
+    fn write(&mut self) {
+        let write = self.next();
+        self.home().files.as_mut().unwrap().insert(write);
+    }
+
+    /// `None` if there is no directory to back up.
+    fn back_up(&mut self, is_chosen: bool) -> Option<Snapshot> {
+        let volume = self.volume()?;
+        let content = self.home().files.clone()?;
+        let position = self.home().position.clone();
+        let (copies, remains) = (self.copies(), self.remains());
+        let wiped = copies.missed_by_backup(&volume, position.as_ref(), remains);
+        let wiped = wiped.filter(|_| !self.follows(OldRule::WhatIsBackedUpIsNewest));
+        if wiped.is_some() {
+            self.begin_line();
+            self.reached.insert("a backup finds a wiped directory");
+        }
+        let newer = copies.newer_than(&volume, position.as_ref());
+        let newer = wiped.or(newer).filter(|_| !is_chosen);
+        let volume = self.volume()?;
+        let snapshot = self.store(Snapshot {
+            host: volume.claim_name(),
+            static_uid: volume.original_uid().to_owned(),
+            volume: volume.name,
+            node: volume.node,
+            bytes: content.len() as u64 * BYTES_PER_WRITE,
+            is_tracked: true,
+            behind: newer.iter().map(|newer| newer.run.as_str()).collect(),
+            ..Snapshot::default()
+        });
+        self.home().position = Some(snapshot.directory_position());
+        self.stored.insert(snapshot.id.clone(), content);
+        self.warn(newer);
+        Some(snapshot)
+    }
+
+    /// Gives the project's directory the data of a snapshot.
+    fn install(&mut self, snapshot: &Snapshot) {
+        let (revision, content) = (self.next(), self.stored[&snapshot.id].clone());
+        let (origin, home) = (snapshot.directory_position(), self.home());
+        let mut position = advance(LINEAGE, revision, home.position.iter().chain([&origin]));
+        position.behind = origin.behind;
+        home.position = Some(position);
+        home.files = Some(content);
+    }
+
+    /// The kubelet creates a directory that is missing.
+    fn start(&mut self) {
+        self.home().files.get_or_insert_default();
+        self.is_running = true;
+    }
+
+    fn up(&mut self, node: usize) {
+        let (is_new, uid) = (self.binding.is_none(), self.next());
+        self.binding.get_or_insert(Binding {
+            uid,
+            node,
+            newer: None,
+        });
+        if !self.follows(OldRule::UpComparesNothing) {
+            self.check_start(is_new);
+        }
+        self.start();
+    }
+
+    fn check_start(&mut self, is_new: bool) {
+        let volume = self.volume().unwrap();
+        let (is_empty, position) = (self.present().is_empty(), self.home().position.clone());
+        let missed = self
+            .copies()
+            .missed_by_start(&volume, position.as_ref(), is_empty);
+        let Some(newer) = missed.filter(|_| is_new || is_empty) else {
+            return self.warn(self.binding.as_ref().unwrap().newer.clone());
+        };
+        self.reached.insert(if is_empty {
+            "up finds an empty directory"
+        } else {
+            "up finds an outdated directory"
+        });
+        if !self.follows(OldRule::ADirectoryHasOneLine) {
+            let mut position = advance(LINEAGE, self.next(), &position);
+            position.behind.clone_from(&newer.run);
+            self.home().position = Some(position);
+        }
+        self.begin_line();
+        self.warn(Some(newer));
+    }
+
+    /// Retention goes by the UID.
+    fn begin_line(&mut self) {
+        if !self.follows(OldRule::ADirectoryHasOneLine) {
+            self.binding.as_mut().unwrap().uid = self.next();
+        }
+    }
+
+    /// The original stays where it is. A destination that has files is refused.
+    fn move_app(&mut self) -> Option<()> {
+        let to = 1 - self.binding.as_ref()?.node;
+        if self.machines[to].files.iter().flatten().next().is_some() {
+            return None;
+        }
+        let last = self.back_up(false)?;
+        self.binding.as_mut()?.node = to;
+        self.install(&last);
+        self.back_up(self.follows(OldRule::AMoveChoosesItsData));
+        self.reached.insert("a move");
+        Some(())
+    }
+
+    fn remove(&mut self) {
+        self.is_running = false;
+        self.back_up(false);
+        self.removed.extend(self.binding.take());
+    }
+
+    fn return_app(&mut self, age: usize) -> Option<()> {
+        self.binding = Some(self.removed.iter().nth_back(age)?.clone());
+        if self.follows(OldRule::AReturnTakesWhatIsThere) {
+            self.binding.as_mut()?.uid = self.next();
+        } else {
+            let (volume, copies) = (self.volume()?, self.copies());
+            if self.present().is_empty() {
+                let snapshot = restore::recovery(&volume, &copies, None, false).known();
+                self.install(snapshot.unwrap().unwrap());
+                self.reached.insert("a return fills the directory");
+            }
+            let newer = copies.newer_than(&volume, self.home().position.as_ref());
+            self.reached
+                .extend(newer.is_some().then_some("a return is behind"));
+            self.warn(newer);
+        }
+        self.start();
+        Some(())
+    }
+
+    /// No earlier message counts: the command itself has to name each line of snapshots that it does not take.
+    fn restore(&mut self) -> Option<()> {
+        let (volume, copies) = (self.volume()?, self.copies());
+        let (claim, newest) = (volume.claim.clone(), Selection::default());
+        let plan = restore::plan(vec![(claim.clone(), Some(volume))], &copies, &newest, None);
+        let (_, source) = plan.unwrap().replace.remove(0);
+
+        self.told.clear();
+        let mut listed = copies.clone();
+        if self.follows(OldRule::ADirectoryHasOneLine) {
+            let snapshots = listed.snapshots.iter_mut();
+            snapshots.for_each(|snapshot| snapshot.static_uid.clear());
+        }
+        let notes = listed.alternatives(&claim, listed.choose(&claim, &newest).ok().as_ref());
+        for snapshot in &copies.snapshots {
+            if notes.iter().any(|note| note.contains(&snapshot.id)) {
+                self.tell(&snapshot.id);
+            }
+        }
+        let mut declined = self.present();
+        for rival in copies.rivals_of(&claim, &source) {
+            declined.extend(&self.stored[&Source::of(rival)?.snapshot()?.id]);
+            self.reached.insert("a restore asks");
+        }
+        self.replace(source.snapshot()?, declined);
+        Some(())
+    }
+
+    fn take_newer(&mut self) -> Option<()> {
+        let run = &self.binding.as_ref()?.newer.as_ref()?.run;
+        let (volume, copies) = (self.volume()?, self.copies());
+        let named = copies.run_of(&volume.name, run)?.clone();
+        // The owner chooses against the volume's own data, also if that is only in its last snapshot.
+        let declined = &self.present() | &self.stored[&copies.last_of(&volume.name)?.id];
+        self.replace(&named, declined);
+        self.reached.insert("the owner takes the newer data");
+        Some(())
+    }
+
+    /// The owner has agreed to this snapshot in place of the `declined` writes.
+    fn replace(&mut self, snapshot: &Snapshot, declined: Content) {
+        self.given_up.extend(declined);
+        self.install(snapshot);
+        let present = self.present();
+        self.given_up.retain(|write| !present.contains(write));
+        self.back_up(true);
+    }
+
+    fn keep_present(&mut self) -> Option<()> {
+        self.binding.as_ref()?.newer.as_ref()?;
+        self.back_up(true)?;
+        let present = self.present();
+        self.given_up.extend(self.told.difference(&present));
+        self.reached.insert("the owner keeps the present data");
+        Some(())
+    }
+
+    fn prune(&mut self) -> Result<(), Breach> {
+        let policy = Policy {
+            keep_daily: 1,
+            keep_weekly: 0,
+            keep_monthly: 0,
+            ..Policy::default()
+        };
+        let (listed, now) = (self.snapshots.clone(), self.now.to_zoned(TimeZone::UTC));
+        let plan = retention::plan(&listed, &policy, LINEAGE, &BTreeSet::new(), &now);
+        let before = self.backed_up();
+        self.snapshots
+            .retain(|snapshot| !plan.snapshots.contains(snapshot.id.as_str()));
+        self.reached
+            .extend((!plan.snapshots.is_empty()).then_some("a prune"));
+        let lost = &(&before - &self.backed_up()) - &self.given_up;
+        if lost.is_empty() {
+            return Ok(());
+        }
+        Err(Breach::Pruned(lost))
+    }
+
+    fn check_running(&mut self) -> Result<(), Breach> {
+        if !self.is_running {
+            return Ok(());
+        }
+        let present = self.present();
+        self.told = &self.told - &present;
+        let lacking = &(&(&self.backed_up() - &present) - &self.told) - &self.given_up;
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        Err(Breach::RunsWithout(lacking))
+    }
+
+    /// Files that vanish below a running app cannot be told from those that it deletes itself.
+    fn is_in_use(&self, node: usize) -> bool {
+        self.is_running && self.binding.as_ref().is_some_and(|own| own.node == node)
+    }
+
+    fn apply(&mut self, event: Event) -> Result<(), Breach> {
+        self.now += SignedDuration::from_hours(12);
+        match event {
+            Event::Write if self.is_running => self.write(),
+            Event::BackUp => drop(self.back_up(false)),
+            Event::Prune => self.prune()?,
+            Event::Down => self.is_running = false,
+            Event::Up(node) => self.up(node),
+            Event::Move => drop(self.move_app()),
+            Event::Remove => self.remove(),
+            Event::Return(age) if self.binding.is_none() => drop(self.return_app(age)),
+            Event::DeleteFolder(node) if !self.is_in_use(node) => self.machines[node].files = None,
+            Event::Wipe(node) if !self.is_in_use(node) => {
+                self.machines[node].files = Some(Content::new());
+            }
+            Event::Restore => drop(self.restore()),
+            Event::TakeNewer => drop(self.take_newer()),
+            Event::KeepPresent => drop(self.keep_present()),
+            _ => {}
+        }
+        self.check_running()
+    }
+}
+
+fn draw(seed: u64) -> Vec<Event> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let event = |_| {
+        let one_of_two = random.random_range(0..2);
+        match random.random_range(0..30) {
+            0..5 => Event::Write,
+            5..10 => Event::BackUp,
+            10..12 => Event::Prune,
+            12..14 => Event::Down,
+            14..17 => Event::Up(one_of_two),
+            17..19 => Event::Move,
+            19..21 => Event::Remove,
+            21..24 => Event::Return(one_of_two),
+            24..26 => Event::DeleteFolder(one_of_two),
+            26 => Event::Wipe(one_of_two),
+            27 => Event::Restore,
+            28 => Event::TakeNewer,
+            _ => Event::KeepPresent,
+        }
+    };
+    (0..STEPS).map(event).collect()
+}
+
+/// Returns the rare situations that the events have reached.
+fn play(events: &[Event], old_rules: &[OldRule]) -> Result<BTreeSet<&'static str>, Breach> {
+    let mut world = World::new(old_rules);
+    events.iter().try_for_each(|event| world.apply(*event))?;
+    Ok(world.reached)
+}
+
+/// Leaves out each event without which the rule is still broken.
+fn shrink(mut events: Vec<Event>) -> Vec<Event> {
+    let without = |events: &[Event], index| [&events[..index], &events[index + 1..]].concat();
+    while let Some(shorter) = (0..events.len())
+        .map(|index| without(&events, index))
+        .find(|shorter| play(shorter, &[]).is_err())
+    {
+        events = shorter;
+    }
+    events
+}
+
+#[test]
+fn the_newest_data_is_running_or_the_owner_was_told_where_it_is() {
+    let mut reached = BTreeSet::new();
+    let mut breaches = BTreeSet::new();
+    for events in (0..SEEDS).map(draw) {
+        match play(&events, &[]) {
+            Ok(situations) => reached.extend(situations),
+            Err(_) => {
+                let events = shrink(events);
+                breaches.insert(format!("{events:?}: {:?}", play(&events, &[])));
+            }
+        }
+    }
+    assert!(breaches.is_empty(), "{breaches:#?}");
+    assert_eq!(
+        Vec::from_iter(reached),
+        [
+            "a backup finds a wiped directory",
+            "a move",
+            "a prune",
+            "a restore asks",
+            "a return fills the directory",
+            "a return is behind",
+            "the owner keeps the present data",
+            "the owner takes the newer data",
+            "up finds an empty directory",
+            "up finds an outdated directory",
+        ]
+    );
+}
+
+#[test]
+fn each_rule_of_version_0_7_breaks_that_in_some_sequence() {
+    for rule in VERSION_0_7 {
+        let fails = |seed| play(&draw(seed), &[*rule]).is_err();
+        assert!((0..SEEDS).any(fails), "{rule:?}");
+    }
+}
+
+#[test]
+fn version_0_7_breaks_that_in_each_of_these_accidents() {
+    use Event::*;
+    for events in [
+        &[Down, DeleteFolder(0), Up(0)][..],
+        &[Down, Wipe(0), BackUp, Up(0)],
+        &[Down, Wipe(0), BackUp, BackUp, BackUp, BackUp, Prune],
+        &[Down, Wipe(0), Move, Up(1)],
+        &[Remove, DeleteFolder(0), Up(0)],
+        &[Remove, DeleteFolder(0), Return(0)],
+        &[Move, Write, Remove, Up(0)],
+        &[Remove, Up(1), Write, Remove, Wipe(1), Up(1)],
+        &[Remove, Return(0), Move, Write, Remove, Return(1)],
+    ] {
+        assert_eq!(play(events, &[]).err(), None, "{events:?}");
+        assert!(play(events, VERSION_0_7).is_err(), "{events:?}");
+    }
+}

@@ -58,6 +58,7 @@ pub use dialog::{Console, Dialog};
 pub use fill::{copy_to_directory, fill_from_directory};
 pub use hold::{HoldError, Holds};
 pub use namespace::{RestoredNamespace, restore_namespace};
+pub use operation::Operation;
 pub use project_files::{
     FileSelection, delete_orphaned_files, file_title, outdated_project_files, save_project_files,
     share_file_key,

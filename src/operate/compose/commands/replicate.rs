@@ -12,6 +12,7 @@ use sampan_replication::protocol::arbiter::has_quorum_without;
 use sampan_types::keys;
 use sampan_types::replicated::MAX_BYTES;
 use sampan_volumes_backup_commands as data;
+use sampan_volumes_backup_commands::Operation;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_replicated as replicated;
 use serde_json::Value;
@@ -64,6 +65,20 @@ impl Session {
             return Err(CommandError::ReplicationDisabled);
         }
         refuse(obstacle(&survey.nodes, &self.voters(survey).await?, &sources).as_slice())
+    }
+
+    /// The claims that an interrupted conversion holds.
+    pub(super) async fn converting(&self, volumes: &[Volume]) -> Result<Vec<String>> {
+        let mut claims = Vec::new();
+        for volume in volumes.iter().filter(|volume| volume.hold().is_some()) {
+            let operation = self.admin.holds.operation_on(&volume.claim).await;
+            if operation.map_err(|error| CommandError::Volumes(error.into()))?
+                == Some(Operation::Convert)
+            {
+                claims.push(volume.claim.name.clone());
+            }
+        }
+        Ok(claims)
     }
 
     /// The servers that make up the datastore's quorum.
@@ -154,6 +169,7 @@ pub(super) fn conversions<'a>(
     plan: &'a Plan,
     survey: &Survey,
     volumes: &[Volume],
+    converting: &[String],
     copies: &[VolumeCopy],
     sizes: &[(String, u64)],
 ) -> Result<Vec<Conversion<'a>>> {
@@ -181,10 +197,8 @@ pub(super) fn conversions<'a>(
             .is_some_and(|live| live.text("status.phase") == "Lost");
         if is_lost || volume.is_some_and(|volume| volume.replicated().is_some()) {
             // The hold of a restore or a move is not ours to end.
-            let hold = volume.and_then(Volume::hold);
-            if hold.map_or(is_lost || size_of(name).is_some(), |hold| {
-                hold.contains("volume convert")
-            }) {
+            let is_held = volume.and_then(Volume::hold).is_some();
+            if converting.contains(name) || (!is_held && (is_lost || size_of(name).is_some())) {
                 conversions.push(Conversion {
                     claim,
                     bytes: size_of(name),

@@ -237,7 +237,9 @@ impl Session {
         refusals.extend(self.host_conflicts(plan, live).await?);
         refuse(&refusals)?;
 
-        let conversions = replicate::conversions(plan, survey, &volumes, &copies, &options.sizes)?;
+        let converting = self.converting(&volumes).await?;
+        let conversions =
+            replicate::conversions(plan, survey, &volumes, &converting, &copies, &options.sizes)?;
         self.check_replication(&conversions, survey).await?;
         let copy_users = storage::users_of_copies(&copies, plan, survey, &volumes, live)?;
         let mut changes = self.changes(plan, survey, live).await?;

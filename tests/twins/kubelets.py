@@ -7,11 +7,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 
 from client import Client, Json, condition, in_background, url, url_of
 
-HEARTBEAT_SECONDS = 10
+HEARTBEAT_SECONDS = 15
+# On a starved server, one request after the other would outlast the nodes' grace period.
+HEARTBEAT_THREADS = 16
 CAPACITY = {"cpu": "1000", "memory": "1000Gi", "pods": "250"}
 OS_LABELS = {"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "linux"}
 # A Pod with this image tag runs, but never becomes ready.
@@ -51,7 +54,6 @@ class Kubelets:
         self.backlogs = [Backlog() for _ in range(workers)]
         for backlog in self.backlogs:
             in_background(self.work, backlog)
-        in_background(self.send_heartbeats)
 
     def register(self, name: str, labels: dict[str, str]) -> None:
         labels = {"kubernetes.io/hostname": name, **OS_LABELS, **labels}
@@ -129,9 +131,11 @@ class Kubelets:
         self.write(pod, "resourceVersion", {**status, "podIP": address, "podIPs": [{"ip": address}]})
 
     def end(self, pod: Json, exit_code: int) -> None:
-        since = timestamp(FINISHED_SECONDS_AGO)
-        state = {"terminated": {"exitCode": exit_code, "startedAt": since, "finishedAt": since}}
-        self.write(pod, "uid", pod_status(pod, "Failed" if exit_code else "Succeeded", False, since, state))
+        self.write(pod, "uid", final_status(pod, exit_code))
+
+    def end_containers(self, pod: Json) -> None:
+        """Leaves the phase alone. Whoever fails the Pod later then starts no back-off of its Job."""
+        self.write(pod, "uid", {"containerStatuses": final_status(pod, 137)["containerStatuses"]})
 
     def write(self, pod: Json, precondition: str, status: Json) -> None:
         patch = {"metadata": {precondition: pod["metadata"][precondition]}, "status": status}
@@ -142,17 +146,27 @@ class Kubelets:
             self.enqueue(pod)
 
     def send_heartbeats(self) -> None:
+        """Never returns."""
+        def renew(name: str) -> None:
+            renewal = {"spec": {"renewTime": timestamp(fraction=".%f")}}
+            self.client.request("PATCH", url("Lease", "kube-node-lease", name), renewal)
+
+        pool = ThreadPoolExecutor(HEARTBEAT_THREADS)
         while True:
             began = time.monotonic()
-            for name in list(self.alive):
-                renewal = {"spec": {"renewTime": timestamp(fraction=".%f")}}
-                self.client.request("PATCH", url("Lease", "kube-node-lease", name), renewal)
+            list(pool.map(renew, list(self.alive)))
             time.sleep(max(0, began + HEARTBEAT_SECONDS - time.monotonic()))
 
 
 def node_condition(ready: bool) -> Json:
     now = timestamp()
     return {"type": "Ready", "status": str(ready), "lastHeartbeatTime": now, "lastTransitionTime": now}
+
+
+def final_status(pod: Json, exit_code: int) -> Json:
+    since = timestamp(FINISHED_SECONDS_AGO)
+    state = {"terminated": {"exitCode": exit_code, "startedAt": since, "finishedAt": since}}
+    return pod_status(pod, "Failed" if exit_code else "Succeeded", False, since, state)
 
 
 def pod_status(pod: Json, phase: str, ready: bool, since: str, state: Json) -> Json:

@@ -24,6 +24,8 @@ class Twin:
     upstream: type[System]
     sampan: type[System]
     batch_size: int
+    # Only scenarios with the same key share a machine.
+    batch_key: Callable[[Scenario], bool] = lambda _: False
 
 
 def run_side(twin: Twin, side: type[System], scenarios: list[Scenario], slowness: float, results: Connection) -> None:

@@ -9,7 +9,8 @@ from kubelets import Kubelets, has_ended
 from scenario import NAMESPACE, Step
 
 REVISION = "deployment.kubernetes.io/revision"
-RECOUNTED_KINDS = ("DaemonSet", "PodDisruptionBudget")
+# Holds the Pods that lose their node until all of them are terminating.
+BARRIER = "twins.test/barrier"
 
 
 class Actor:
@@ -46,7 +47,7 @@ class Actor:
                 return self.client.request("PATCH", path + "/scale", {"spec": step.arguments})
             case "delete":
                 if step.kind == "Node":
-                    self.kubelets.power_off(step.name)
+                    self.lose_node(step.name)
                 return self.client.request("DELETE", path, step.arguments)
             case "delete-child":
                 children = self.children(step)
@@ -58,9 +59,11 @@ class Actor:
             case "make-due":
                 return self.make_due(path, step.arguments["daysAgo"])
             case "taint":
+                if step.arguments.get("effect") == "NoExecute":
+                    self.raise_barrier(step.name)
                 return self.taint(path, step.arguments)
             case "release":
-                self.release()
+                self.release(FINALIZER)
             case "report":
                 self.kubelets.report_node(step.name, step.arguments["ready"])
             case "power-off":
@@ -78,6 +81,8 @@ class Actor:
         pod = pods[step.arguments["index"] % len(pods)]
         path = url_of("Pod", pod)
         is_running = pod["status"]["phase"] == "Running"
+        if step.verb in ("delete-pod", "hold-pod", "evict") and is_of(pod, "Job") and "nodeName" not in pod["spec"]:
+            self.kubelets.end_containers(pod)
 
         match step.verb:
             case "delete-pod":
@@ -96,6 +101,21 @@ class Actor:
             case "toggle-probe" if is_running:
                 self.kubelets.toggle_probe(pod)
         return None
+
+    def pods_on(self, node: str, owner_kind: str) -> list[Json]:
+        return [pod for pod in self.mirror.items(self.namespace, "Pod")
+                if pod["spec"].get("nodeName") == node and is_of(pod, owner_kind) and not has_ended(pod)]
+
+    def lose_node(self, node: str) -> None:
+        self.kubelets.power_off(node)
+        self.raise_barrier(node)
+        for pod in self.pods_on(node, "Job"):
+            self.kubelets.end_containers(pod)
+
+    def raise_barrier(self, node: str) -> None:
+        """A node's Pods are deleted in any order, and a StatefulSet would replace one that is gone before the rest."""
+        for pod in self.pods_on(node, "StatefulSet"):
+            self.client.request("PATCH", url_of("Pod", pod), {"metadata": {"finalizers": [BARRIER]}}, "strategic-merge")
 
     def rank(self, item: Json) -> tuple[str, list[str]]:
         """An order in which both sides pick the same object, or interchangeable ones."""
@@ -150,19 +170,26 @@ class Actor:
             if response.code != 409:
                 return response
 
-    def resync(self) -> int:
-        """Makes the controllers of DaemonSets and budgets count again. Returns the number of those objects."""
+    def resync(self, kinds: set[str]) -> int:
+        """Makes the controllers of these kinds count again. Returns the number of objects."""
         patch = {"metadata": {"annotations": {RESYNC: str(self.observer.round)}}}
-        items = [item for item in self.mirror.items(self.namespace) if item["kind"] in RECOUNTED_KINDS]
+        items = [item for item in self.mirror.items(self.namespace) if item["kind"] in kinds]
         for item in items:
             self.client.request("PATCH", url_of(item["kind"], item), patch)
         return len(items)
 
-    def release(self) -> None:
-        patch = {"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}}
-        for item in self.mirror.items(self.namespace):
-            if FINALIZER in item["metadata"].get("finalizers", []):
-                self.client.request("PATCH", url_of(item["kind"], item), patch, "strategic-merge")
+    def release(self, finalizer: str) -> int:
+        """Removes a finalizer everywhere. Returns the number of objects."""
+        patch = {"metadata": {"$deleteFromPrimitiveList/finalizers": [finalizer]}}
+        items = [item for item in self.mirror.items(self.namespace)
+                 if finalizer in item["metadata"].get("finalizers", [])]
+        for item in items:
+            self.client.request("PATCH", url_of(item["kind"], item), patch, "strategic-merge")
+        return len(items)
+
+
+def is_of(pod: Json, kind: str) -> bool:
+    return any(owner["kind"] == kind for owner in pod["metadata"].get("ownerReferences", []))
 
 
 def revision(item: Json) -> int:

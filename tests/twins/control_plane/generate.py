@@ -50,6 +50,7 @@ def draw_objects(rng: Random) -> list[Step]:
     for number in range(rng.choice([0, 1, 2])):
         create("ConfigMap", f"config{number}", {})
     claims = []
+    storage_class = ""
     if rng.random() < 0.4:
         storage_class = rng.choice([*objects.CLASSES, NAMESPACE, NAMESPACE, NAMESPACE])
         if storage_class == NAMESPACE:
@@ -64,7 +65,11 @@ def draw_objects(rng: Random) -> list[Step]:
     for app in apps:
         kind = rng.choices(list(KIND_WEIGHTS), list(KIND_WEIGHTS.values()))[0]
         # A second workload could race the first for the node of a claim.
-        create(kind, app, objects.workload(rng, kind, app, claims if app == apps[0] else []))
+        workload = objects.workload(rng, kind, app, claims if app == apps[0] else [])
+        # So could the Pods of a DaemonSet race each other.
+        if kind == "DaemonSet" and storage_class == "late":
+            workload["spec"]["template"]["spec"].pop("volumes", None)
+        create(kind, app, workload)
     if rng.random() < 0.5:
         create("Service", "service", objects.service(rng, rng.choice(apps)))
     if rng.random() < 0.4:

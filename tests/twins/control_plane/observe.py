@@ -65,6 +65,7 @@ class Observer:
     def observe(self, items: list[Json]) -> Facts:
         for item in items:
             self.learn(item)
+        items = without_races(items)
         before = self.subjects
         self.subjects = {item["metadata"]["uid"]: self.subject(item) for item in items if is_compared(item)}
 
@@ -130,6 +131,24 @@ class Observer:
             for key in "addresses", "notReadyAddresses":
                 for address in subset.get(key, []):
                     yield f"Endpoints/{item['metadata']['name']}: {key}={self.describe(address, ports)}"
+
+
+def without_races(items: list[Json]) -> list[Json]:
+    """Leaves out what upstream's controllers restore, for an owner that is being deleted, in a race with the collector.
+
+    That is the revision of a StatefulSet, and the owner reference of an orphaned EndpointSlice.
+    """
+    leaving = {item["metadata"]["uid"] for item in items
+               if item["kind"] == "StatefulSet" and "deletionTimestamp" in item["metadata"]}
+    has_service = any(item["kind"] == "Service" for item in items)
+
+    def is_racy(item: Json) -> bool:
+        owners = {owner["uid"] for owner in item["metadata"].get("ownerReferences", [])}
+        if item["kind"] == "EndpointSlice":
+            return not owners and not has_service
+        return item["kind"] == "ControllerRevision" and bool(owners & leaving)
+
+    return [item for item in items if not is_racy(item)]
 
 
 def is_compared(item: Json) -> bool:

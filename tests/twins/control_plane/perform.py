@@ -3,15 +3,15 @@ import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from client import Client, Json, condition, url
-from control_plane.actions import Actor
+from client import Client, Json, condition, in_background, url
+from control_plane.actions import BARRIER, Actor
 from control_plane.mirror import Mirror
 from control_plane.provisioner import Provisioner
 from control_plane.servers import SampanServer, UpstreamServer
 from kubelets import Kubelets, has_ended, timestamp
 from machines import Machine, until
 from quiet import UNSETTLED, Settling
-from scenario import Facts, Round, Scenario, Trace, namespace_of, rounds
+from scenario import Facts, Round, Scenario, Step, Trace, namespace_of, rounds
 
 # Longer than the one second by which upstream batches a Job's changes and polls for a bound volume.
 QUIET_SECONDS = 2
@@ -23,10 +23,17 @@ POLL_SECONDS = 0.25
 MAX_ROUNDS = 14
 
 
+def needs_heartbeats(scenario: Scenario) -> bool:
+    """Other scenarios run without any, because heartbeats would be most of a large batch's requests."""
+    return any(step.verb == "power-off" for step in scenario)
+
+
 def perform(machine: Machine, scenarios: list[Scenario], slowness: float) -> list[Trace]:
     assert isinstance(machine, SampanServer | UpstreamServer)
+    has_heartbeats = any(map(needs_heartbeats, scenarios))
+    machine.set_grace_period("50s" if has_heartbeats else "24h")
     machine.start(first=True)
-    cluster = Cluster(machine, len(scenarios), slowness)
+    cluster = Cluster(machine, len(scenarios), slowness, has_heartbeats)
 
     traces: list[Trace] = [{} for _ in scenarios]
     for current in rounds(scenarios):
@@ -38,11 +45,13 @@ def perform(machine: Machine, scenarios: list[Scenario], slowness: float) -> lis
 class Cluster:
     """A control plane with what is simulated around it, and an actor for each scenario."""
 
-    def __init__(self, machine: SampanServer | UpstreamServer, count: int, slowness: float) -> None:
+    def __init__(self, machine: SampanServer | UpstreamServer, count: int, slowness: float, has_heartbeats: bool) -> None:
         self.machine = machine
         self.client = Client()
         wait_for_controllers(machine, self.client)
         self.kubelets = Kubelets(self.client, self.ready_age)
+        if has_heartbeats:
+            in_background(self.kubelets.send_heartbeats)
         self.mirror = Mirror(self.client)
         self.actors = {namespace: Actor(namespace, self.client, self.mirror, self.kubelets)
                        for namespace in map(namespace_of, range(count))}
@@ -72,18 +81,29 @@ class Cluster:
             wait_for_controllers(self.machine, self.client)
         self.settling.wait()
 
-        if isinstance(self.machine, UpstreamServer):
-            # After these steps upstream leaves some counts stale until the next change. Sampan gets no such help.
-            stale = [actor for number, actor in actors.items()
-                     if any(step.kind == "Node" or step.verb == "relabel" for step in current.steps[number])]
-            if sum(actor.resync() for actor in stale):
-                self.settling.wait()
+        if sum(actor.release(BARRIER) for actor in actors.values()):
+            self.settling.wait()
+        is_upstream = isinstance(self.machine, UpstreamServer)
+        if sum(actor.resync(stale_kinds(current.steps[number], is_upstream)) for number, actor in actors.items()):
+            self.settling.wait()
 
         observed = {}
         for (number, actor), outcome in zip(actors.items(), outcomes):
             unsettled = [UNSETTLED] if actor.namespace in self.settling.stuck else []
             observed[number] = actor.observer.observe(self.mirror.items(actor.namespace)) + Counter(outcome + unsettled)
         return observed
+
+
+def stale_kinds(steps: list[Step], is_upstream: bool) -> set[str]:
+    """The kinds whose counts these steps may leave stale until the next change."""
+    # On neither side does a budget watch the owners of its Pods.
+    kinds = {"PodDisruptionBudget" for step in steps if step.verb == "scale"}
+    if is_upstream and any(step.kind == "Node" or step.verb == "relabel" for step in steps):
+        kinds |= {"DaemonSet", "PodDisruptionBudget"}
+    # Upstream misses the end of a Pod that was not ready.
+    if is_upstream and any(step.verb == "end" for step in steps):
+        kinds.add("Service")
+    return kinds
 
 
 def wait_for_controllers(machine: Machine, client: Client) -> None:
@@ -112,6 +132,11 @@ def awaits_timer(items: list[Json], kubelets: Kubelets) -> bool:
 
     pods = [item for item in items if item["kind"] == "Pod"]
     if any(has_ended(pod) and pod["metadata"]["creationTimestamp"] > timestamp(YOUNG_POD_SECONDS) for pod in pods):
+        return True
+
+    # Upstream looks every 20 seconds for terminating Pods that were never scheduled.
+    if any("deletionTimestamp" in pod["metadata"] and "nodeName" not in pod["spec"] and not has_ended(pod)
+           for pod in pods):
         return True
 
     orphans = [pod for pod in pods if pod["spec"].get("nodeName") not in (None, *nodes)]

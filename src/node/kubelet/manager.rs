@@ -268,7 +268,13 @@ impl Manager {
             ManagerMessage::Gone(pod) => {
                 if let Some(running) = self.workers.get_mut(pod::uid(&pod)) {
                     running.is_gone = true;
-                    running.mailbox.put(|mail| mail.is_gone = true);
+                    running.mailbox.put(|mail| {
+                        mail.is_gone = true;
+                        // The inbox may have dropped the update with a forced deletion's grace period.
+                        if pod::is_being_deleted(&pod) {
+                            mail.pod = Some(pod::sanitize_source(pod));
+                        }
+                    });
                     self.judge_deferred();
                 }
             }
@@ -617,6 +623,25 @@ mod tests {
         assert_eq!(granted(&manager), 100);
         manager.handle(applied("job", 100, "Succeeded"));
         assert_eq!(granted(&manager), cpus);
+    }
+
+    #[tokio::test]
+    async fn a_forced_deletion_reaches_the_worker_with_its_grace_period() {
+        let mut manager = manager();
+        let spec = serde_json::json!({"containers": [], "terminationGracePeriodSeconds": 600});
+        let world = crate::fixture::World::new(spec);
+        manager.start(Arc::new(world.pod.clone()), None, false);
+
+        let deleted = Arc::new(world.deleted(0).pod);
+        let inbox = ManagerInbox::default();
+        inbox.send(ManagerMessage::Applied(Arc::clone(&deleted)));
+        inbox.send(ManagerMessage::Gone(deleted));
+        while let Some(note) = inbox.try_take() {
+            manager.handle(note);
+        }
+        let mail = manager.workers["u-1"].mailbox.take();
+        assert!(mail.is_gone);
+        assert_eq!(crate::plan::termination_grace(&mail.pod.unwrap()), 0);
     }
 
     #[tokio::test]

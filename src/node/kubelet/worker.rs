@@ -334,6 +334,7 @@ impl Worker {
             }
             JobResult::SandboxCreated(result) => {
                 busy.creating_sandbox = false;
+                memory.is_sandbox_stopped &= result.is_err();
                 // A replacement has stopped the previous sandbox, which needs a full refresh.
                 let is_first = memory.observer.state.sandboxes.is_empty();
                 match result {
@@ -361,6 +362,7 @@ impl Worker {
             }
             JobResult::SandboxStopped(id, ok) => {
                 busy.stopping_sandboxes.remove(&id);
+                memory.is_sandbox_stopped = ok;
                 memory.record_stop_result(&id, ok);
                 self.due.everything = true;
             }
@@ -693,7 +695,7 @@ impl Worker {
             }
             Action::Release => {
                 self.memory.busy.releasing = true;
-                self.spawn(scope.release(failures));
+                self.spawn(scope.release(self.memory.dead_sandbox(), failures));
             }
             Action::Delete => {
                 self.memory.busy.deleting = true;
@@ -862,6 +864,23 @@ mod tests {
         ));
         let without_address = json!({"phase": "Pending"});
         assert!(!waits(without_address, container("running", false), now));
+    }
+
+    #[tokio::test]
+    async fn only_a_sandbox_that_died_by_itself_is_left_to_stop() {
+        let mut worker = worker();
+        let world = crate::fixture::World::new(json!({"containers": []}));
+        worker.memory.observer.state = world.with_sandbox().runtime;
+        assert_eq!(worker.memory.dead_sandbox(), None);
+
+        worker.memory.observer.state.sandboxes[0].ready = false;
+        assert_eq!(worker.memory.dead_sandbox().as_deref(), Some("s0"));
+        worker.finish(JobResult::SandboxStopped("s0".to_owned(), true));
+        assert_eq!(worker.memory.dead_sandbox(), None);
+
+        worker.finish(JobResult::SandboxCreated(Ok("s1".to_owned())));
+        worker.memory.observer.state.sandboxes[0].id = "s1".to_owned();
+        assert_eq!(worker.memory.dead_sandbox().as_deref(), Some("s1"));
     }
 
     #[tokio::test]

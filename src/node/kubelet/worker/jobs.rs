@@ -589,8 +589,16 @@ impl JobContext {
         }
     }
 
-    /// Takes down mounts and cgroup once nothing runs any more.
-    pub async fn release(self, failures: u32) -> JobResult {
+    /// Takes down mounts, cgroup and the network of a dead sandbox once nothing runs any more.
+    pub async fn release(self, dead_sandbox: Option<String>, failures: u32) -> JobResult {
+        // A failure must not hold the volumes. The purge tries again.
+        if let Some(id) = dead_sandbox
+            && let Err(error) = self.stop_sandbox_now(&id).await
+        {
+            let message = format!("error killing pod: {}", text::grpc(&error));
+            self.warn("FailedKillPod", message);
+        }
+
         let dirs = self.dirs.clone();
         let cgroups = self.context.cgroups.clone();
         let uid = pod::uid(&self.pod).to_owned();

@@ -59,6 +59,8 @@ pub(super) struct WorkerState {
     pub verdict: Option<Verdict>,
     pub stopping_since: Option<Timestamp>,
     pub sandbox_failures: u32,
+    /// The runtime has been told to stop the newest sandbox.
+    pub is_sandbox_stopped: bool,
     /// Attempts to stop or to remove a container or sandbox that failed, by its id.
     pub end_failures: HashMap<String, u32>,
     pub release_failures: u32,
@@ -84,6 +86,7 @@ impl WorkerState {
             previous: pod.status.clone().unwrap_or_default(),
             reported: status_value(&pod),
             watched: WatchedVersion(version(&pod)),
+            is_sandbox_stopped: pod::is_terminal_phase(pod::phase(&pod)),
             pod,
             is_gone,
             ..Self::default()
@@ -308,6 +311,12 @@ impl WorkerState {
 
     pub fn end_failures_of(&self, id: &str) -> u32 {
         self.end_failures.get(id).copied().unwrap_or_default()
+    }
+
+    /// The newest sandbox, if it has died by itself. It holds its address and host ports until it is stopped.
+    pub fn dead_sandbox(&self) -> Option<String> {
+        let newest = self.observer.state.sandboxes.first()?;
+        (!newest.ready && !self.is_sandbox_stopped).then(|| newest.id.clone())
     }
 
     /// The ids and names of the newest runs.

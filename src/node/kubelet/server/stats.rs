@@ -5,7 +5,7 @@
 //! (`usageNanoCores`) needs two samples: the runtime's rate is used if it reports one, otherwise
 //! the samples of the last two requests.
 
-use super::{HttpError, ServerState};
+use super::{HttpError, ServerState, volume_stats};
 use crate::cgroup::io::{self, DiskIo, InterfaceIo};
 use crate::cgroup::{Cgroups, Usage};
 use crate::config::labels;
@@ -56,6 +56,8 @@ pub struct PodUsage {
     /// `None` on the host network.
     pub network: Option<InterfaceIo>,
     pub containers: Vec<ContainerUsage>,
+    /// The names of its claims, by volume.
+    pub claims: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -111,6 +113,10 @@ impl StatsCollector {
         for known in state.lookup.pods() {
             if let Some(stats) = containers.remove(pod::uid(&known)) {
                 let mut figures = self.pod(state, &known, &stats, time);
+                // As upstream, a Pod without a running container is left out.
+                if figures.containers.is_empty() {
+                    continue;
+                }
                 if let Some(cgroups) = &state.cgroups {
                     add_cgroup_counters(cgroups, &known, &mut figures);
                 }
@@ -149,6 +155,9 @@ impl StatsCollector {
             containers: stats
                 .iter()
                 .filter_map(|stats| self.container(known, stats))
+                .collect(),
+            claims: pod::used_volumes(known)
+                .filter_map(|volume| Some((volume.name.clone(), pod::claim_name(known, volume)?)))
                 .collect(),
         }
     }
@@ -234,12 +243,14 @@ impl StatsCollector {
     /// `/stats/summary`.
     pub(super) async fn summary(&self, state: &ServerState) -> Result<Value, HttpError> {
         let figures = self.collect(state).await?;
-        let pods: Vec<Value> = figures.pods.iter().map(pod_summary).collect();
+        let disks = volume_stats::read(state.lookup.claims()).await;
+        let pods = figures.pods.iter();
+        let pods: Vec<Value> = pods.map(|pod| pod_summary(pod, &disks)).collect();
         Ok(json!({"node": node_summary(state, &figures), "pods": pods}))
     }
 }
 
-/// What CRI does not report: throttling, page cache, disk I/O and packets.
+/// What CRI does not report: the memory limit, throttling, page cache, disk I/O and packets.
 fn add_cgroup_counters(cgroups: &Cgroups, known: &Pod, figures: &mut PodUsage) {
     let pod_path = cgroups.pod_path(qos::class(known), pod::uid(known));
     for container in &mut figures.containers {
@@ -249,6 +260,7 @@ fn add_cgroup_counters(cgroups: &Cgroups, known: &Pod, figures: &mut PodUsage) {
         let (own, usage) = (cgroups.usage(&path), &mut container.usage);
         usage.cache_bytes = own.cache_bytes;
         usage.swap_bytes = own.swap_bytes;
+        usage.memory_limit_bytes = own.memory_limit_bytes;
         // Without a CPU limit there are no periods, and dashboards would divide by zero.
         if own.cpu_periods.is_some_and(|periods| periods > 0) {
             usage.cpu_periods = own.cpu_periods;
@@ -342,7 +354,8 @@ fn node_summary(state: &ServerState, figures: &StatsSnapshot) -> Value {
     })
 }
 
-fn pod_summary(pod: &PodUsage) -> Value {
+/// `disks` are those of the mounted claims, by namespace and name.
+fn pod_summary(pod: &PodUsage, disks: &BTreeMap<(String, String), Disk>) -> Value {
     let containers: Vec<Value> = pod.containers.iter().map(container_summary).collect();
     let mut summary = json!({
         "podRef": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
@@ -362,6 +375,18 @@ fn pod_summary(pod: &PodUsage) -> Value {
             "txBytes": sent,
             "interfaces": [interface],
         });
+    }
+
+    let volumes = pod.claims.iter().filter_map(|(name, claim)| {
+        let disk = disks.get(&(pod.namespace.clone(), claim.clone()))?;
+        let mut volume = disk_summary(pod.time, disk, Some(disk.used_bytes));
+        volume["name"] = json!(name);
+        volume["pvcRef"] = json!({"name": claim, "namespace": pod.namespace});
+        Some(volume)
+    });
+    let volumes: Vec<Value> = volumes.collect();
+    if !volumes.is_empty() {
+        summary["volume"] = Value::Array(volumes);
     }
     summary
 }
@@ -450,6 +475,35 @@ mod tests {
         let soon = collector.rate("a", at(2001), Some(1_100_000_000));
         assert_eq!(soon, Some(500_000_000));
         assert_eq!(collector.rate("b", at(0), None), None);
+    }
+
+    #[test]
+    fn a_pod_lists_the_usage_of_its_mounted_claims() {
+        let pair = |left: &str, right: &str| (left.to_owned(), right.to_owned());
+        let pod = PodUsage {
+            namespace: "shop".to_owned(),
+            name: "db".to_owned(),
+            uid: String::new(),
+            started: None,
+            time: SystemTime::UNIX_EPOCH,
+            usage: Usage::default(),
+            nano_cores: None,
+            network: None,
+            containers: Vec::new(),
+            claims: [pair("data", "db-data"), pair("slow", "hangs")].into(),
+        };
+        let disk = Disk {
+            used_bytes: 7,
+            ..Disk::default()
+        };
+        let disks = [pair("shop", "db-data"), pair("other", "hangs")].map(|claim| (claim, disk));
+
+        let volumes = &pod_summary(&pod, &disks.into())["volume"];
+        assert_eq!(volumes.as_array().map(Vec::len), Some(1));
+        assert_eq!(volumes[0]["name"], "data");
+        assert_eq!(volumes[0]["usedBytes"], 7);
+        let claim = json!({"name": "db-data", "namespace": "shop"});
+        assert_eq!(volumes[0]["pvcRef"], claim);
     }
 
     #[test]

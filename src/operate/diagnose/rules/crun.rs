@@ -27,10 +27,15 @@ pub(super) fn in_start_error(pod: &Value, error: &str) -> Option<String> {
     ))
 }
 
+/// Whether the Pod's node reports that it runs on crun.
+pub(super) fn is_reported(pod: &Value) -> bool {
+    let sandbox = pod.holds("PodReadyToStartContainers");
+    sandbox.is_some_and(|condition| condition["reason"] == RUNS_ON_CRUN)
+}
+
 /// How the Pod gets runc; `None` if it does not run on crun.
 fn remedy(pod: &Value) -> Option<&'static str> {
-    let sandbox = pod.holds("PodReadyToStartContainers");
-    let is_reported = sandbox.is_some_and(|condition| condition["reason"] == RUNS_ON_CRUN);
+    let is_reported = is_reported(pod);
     match pod.text("spec.runtimeClassName") {
         "" if is_reported => Some(
             "to try runc, remove --default-runtime=crun from its node if that is set, and replace the Pod",

@@ -57,3 +57,47 @@ async fn a_failed_start_names_crun_unless_the_command_is_missing() {
         assert_eq!(cause.contains("runs on crun"), is_suspected, "{cause}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_running_pod_is_named_if_only_crun_creates_its_mount_point() {
+    let world = |outer: &Value, inner: &[&str]| {
+        let inner = inner
+            .iter()
+            .map(|path| json!({"name": "cache", "mountPath": path}));
+        let mounts: Vec<Value> = inner.chain([outer.clone()]).collect();
+        let items = json!([{"key": "a", "path": "conf/sites/a"}]);
+        let volumes = json!([{"name": "cache", "emptyDir": {}}, {"name": "empty", "emptyDir": {}},
+            {"name": "host", "hostPath": {"path": "/srv"}}, {"name": "map", "configMap": {"name": "files", "items": items}},
+            {"name": "all", "projected": {"sources": [{"secret": {"name": "files", "items": items}}]}}]);
+        let containers = json!([{"name": "main", "volumeMounts": mounts}]);
+        World::healthy().pod(json!({"spec": {"containers": containers, "volumes": volumes}}))
+    };
+    let is_named = async |world: World| {
+        let found = suspects::problems(world).await;
+        found.contains("Pod web runs on crun") && found.contains("/app/x in the read-only /app")
+    };
+    let whole = |name: &str, read_only: bool| json!({"name": name, "mountPath": "/app", "readOnly": read_only});
+    let part = |name: &str, path: &str| json!({"name": name, "mountPath": "/app", "subPath": path});
+
+    for (outer, inner) in [
+        (whole("empty", true), &["/app/x/y", "/app/x"][..]),
+        (part("map", "conf"), &["/app/sites", "/app/x"]),
+        (part("all", "conf"), &["/app/x"]),
+    ] {
+        assert!(is_named(on_crun(world(&outer, inner))).await, "{outer}");
+        assert!(!is_named(world(&outer, inner)).await, "{outer}");
+        let class = json!({"spec": {"runtimeClassName": "crun"}});
+        assert!(!is_named(on_crun(world(&outer, inner)).pod(class)).await);
+    }
+    for (outer, inner) in [
+        (whole("empty", true), &["/app-x"][..]),
+        (whole("empty", false), &["/app/x"]),
+        (whole("host", true), &["/app/x"]),
+        (whole("map", true), &["/app/x"]),
+        (part("map", "."), &["/app/x"]),
+        (part("map", "conf"), &["/app/sites", "/app/sites/x"]),
+    ] {
+        let found = suspects::problems(on_crun(world(&outer, inner))).await;
+        assert!(!found.contains("runs on crun"), "{outer}: {found}");
+    }
+}

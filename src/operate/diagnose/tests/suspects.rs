@@ -264,7 +264,7 @@ async fn a_wildcard_under_the_search_domain_is_named_on_a_node() {
 }
 
 /// The causes of the overview's problems.
-async fn problems(world: World) -> String {
+pub(super) async fn problems(world: World) -> String {
     let problems = world.overview(false).await.list.problems;
     let causes = problems.iter().map(|problem| problem.cause.as_str());
     causes.collect()

@@ -1,6 +1,9 @@
 //! Mounts that a running container loses at its next start, or can then no longer write.
 //!
 //! Releases before 0.8.0 accepted an empty variable in a `subPathExpr`, and ignored some volumes' option `ro`.
+//! Release 0.7.0 ran Pods on crun, which creates mount points where runc cannot.
+
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -8,7 +11,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::Reader;
 use crate::report::{Finding, Layer};
-use crate::rules::{backup, container};
+use crate::rules::{backup, container, crun};
 
 const OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 
@@ -30,6 +33,12 @@ pub(in crate::rules) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Option<Findi
                      ro: remove that, or set readOnly on the mount",
                     mount.text("mountPath")
                 )
+            } else if let Some(inner) = lacking_mount_point(pod, container, mount, volume) {
+                format!(
+                    "runs on crun, and may not start on runc, the default, which cannot create the mount point \
+                     {inner} in the read-only {}: mount it elsewhere, or set runtimeClassName: crun",
+                    mount.text("mountPath")
+                )
             } else {
                 continue;
             };
@@ -42,6 +51,54 @@ pub(in crate::rules) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Option<Findi
         }
     }
     None
+}
+
+/// The path of a mount directly inside `outer`, whose mount point only crun creates, in a Pod that may get runc.
+///
+/// The kubelet creates those in a whole ConfigMap or Secret, and the ones that crun made in a persistent volume stay.
+fn lacking_mount_point<'a>(
+    pod: &Value,
+    container: &'a Value,
+    outer: &Value,
+    volume: &Value,
+) -> Option<&'a str> {
+    if !crun::is_reported(pod) || !pod.text("spec.runtimeClassName").is_empty() {
+        return None;
+    }
+    let sub_path = Path::new(outer.text("subPath"));
+    let is_part = sub_path.file_name().is_some() || !outer.text("subPathExpr").is_empty();
+    let items = item_paths(volume);
+    if !(volume["emptyDir"].is_object() && outer["readOnly"] == true
+        || is_part && !items.is_empty())
+    {
+        return None;
+    }
+
+    let root = Path::new(outer.text("mountPath"));
+    let mounts = container.list("volumeMounts").iter();
+    let paths = mounts.map(|mount| mount.text("mountPath"));
+    let inside = paths.filter(|path| is_below(path, root));
+    inside.clone().find(|path| {
+        let is_direct = !inside.clone().any(|other| is_below(path, Path::new(other)));
+        let is_item = Path::new(path).strip_prefix(root).is_ok_and(|relative| {
+            let point = sub_path.join(relative);
+            items.iter().any(|item| item.starts_with(&point))
+        });
+        is_direct && !is_item
+    })
+}
+
+fn is_below(path: &str, directory: &Path) -> bool {
+    Path::new(path).starts_with(directory) && Path::new(path) != directory
+}
+
+/// The paths that a ConfigMap, Secret, downward API or projected volume names. Only these can make a directory in it.
+fn item_paths(volume: &Value) -> Vec<&Path> {
+    let holders = volume.list("projected.sources").iter().chain([volume]);
+    let sources =
+        holders.flat_map(|holder| ["configMap", "secret", "downwardAPI"].map(|kind| &holder[kind]));
+    let items = sources.flat_map(|source| source.list("items"));
+    items.map(|item| Path::new(item.text("path"))).collect()
 }
 
 /// The names in `$(NAME)`. `$$` is a literal `$`.

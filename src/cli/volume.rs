@@ -552,7 +552,15 @@ impl Invocation<'_> {
             "nothing was changed: these claims are of several namespaces; restore each one's by itself"
         );
         let (placed, errors) = match (self.text(TO_CLAIM), &claims[..]) {
-            (None, _) => data::restore(self.admin, claims, &selection, node, None).await?,
+            (None, _) => {
+                let request = data::VolumeRestore {
+                    claims,
+                    selection: &selection,
+                    node,
+                    app: None,
+                };
+                data::restore(self.admin, &request).await?
+            }
             (Some(new), [claim]) => (
                 vec![
                     data::restore_to(

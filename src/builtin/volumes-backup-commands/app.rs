@@ -23,7 +23,8 @@ use sampan_volumes_backup_repository::config::Config;
 use crate::backup::capture;
 use crate::choice::describe_rivals;
 use crate::project_files::{FileRestore, restore_project_files};
-use crate::restore::{copies, restore};
+use crate::restore::observe::copies;
+use crate::restore::{VolumeRestore, restore};
 use crate::trash::trash;
 use crate::undo::sharing::is_named;
 use crate::users::users_of;
@@ -231,7 +232,16 @@ pub async fn restore_app(
     }
 
     let claims = Vec::from_iter(targets.into_iter().map(|(claim, _)| claim));
-    let (restored, errors) = restore(admin, &claims, &selection, None, Some(app)).await?;
+    let (restored, errors) = restore(
+        admin,
+        &VolumeRestore {
+            claims: &claims,
+            selection: &selection,
+            node: None,
+            app: Some(app),
+        },
+    )
+    .await?;
     let mut lines = Vec::from_iter(
         restored
             .iter()

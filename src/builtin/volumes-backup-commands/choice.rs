@@ -10,20 +10,6 @@ use sampan_volumes_backup_core::plan::source::{Copies, Source};
 
 use crate::{AppContents, Dialog};
 
-/// Fails unless `source` is proven to be the claim's newest copy, or the owner takes it all the same.
-pub(super) async fn confirm_choice(
-    dialog: &Dialog,
-    copies: &Copies,
-    claim: &ObjectKey,
-    source: &Source,
-    app: Option<&AppContents>,
-) -> anyhow::Result<()> {
-    if let Some(question) = question_of_choice(dialog, copies, claim, source, app) {
-        dialog.ask(question).await?;
-    }
-    Ok(())
-}
-
 /// `None` if `source` is proven to be the claim's newest copy.
 pub(super) fn question_of_choice(
     dialog: &Dialog,

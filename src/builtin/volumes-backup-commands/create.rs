@@ -15,12 +15,13 @@ use sampan_volumes_backup_core::plan::restore::check_node;
 use sampan_volumes_backup_core::plan::source::{Copies, Source};
 use sampan_volumes_backup_core::task::Destination;
 use sampan_volumes_backup_core::{Volume, foreign, random_id};
+use sampan_volumes_backup_repository::{blocking, receipt};
 use sampan_volumes_replicated as replicated;
 use serde_json::json;
 
 use crate::install::install;
 use crate::replicated::{fill_replicated, spec_for};
-use crate::restore::{forget_source, template};
+use crate::trash::forget_source;
 use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume};
 
 /// What a copy records of the volume that it was made of.
@@ -105,64 +106,167 @@ impl NewVolume {
     }
 }
 
-pub(super) async fn create_from(
-    admin: &Admin,
-    copies: &Copies,
-    source: Source,
-    key: &ObjectKey,
-    node: Option<&str>,
-    app: Option<&AppContents>,
-) -> anyhow::Result<RestoredVolume> {
-    let Admin {
-        cluster,
-        tasks,
-        dialog,
-        ..
-    } = admin;
-    if let Some(snapshot) = source.snapshot().filter(|snapshot| snapshot.is_file) {
-        return Err(PlanError::SnapshotOfFile(snapshot.short_id().to_owned()).into());
-    }
-    let released = match &source {
-        Source::Trash(entry) => cluster.released_volume(entry).await?,
-        _ => None,
-    };
-    let origin = Origin::of(&source, released).with_context(|| {
-        format!(
-            "there is no copy of claim {}",
-            Title::of_key(&claim_name(key))
-        )
-    })?;
-    let node = cluster.choose_node(&origin.node, node).await?;
-    check_node(&source, node.metadata.name.as_deref().unwrap_or_default())?;
-    dialog.note(&format!("restoring {}", dialog.describe(&source, app)));
+/// A claim that is missing or has no volume, and the data that it is to get.
+pub(crate) struct NewClaim {
+    pub(crate) key: ObjectKey,
+    pub(crate) source: Source,
+    origin: Origin,
+    node: Node,
+}
 
-    let claim = reserve_claim(cluster, dialog, copies, &source, &origin, key).await?;
-    let spec = claim.spec.clone().unwrap_or_default();
-    let new = NewVolume {
-        destination: Destination {
-            volume: spec.volume_name.unwrap_or_default(),
-            namespace: key.namespace.clone(),
-            claim: key.name.clone(),
-            keeps_path: false,
-        },
-        class: class(
-            &cluster.client,
-            &spec.storage_class_name.unwrap_or_default(),
-            &origin,
-        )
-        .await?,
-        claim,
-        node,
-    };
-    let filled = fill(admin, &new, &source, &origin, key, app).await;
-    let placed = filled.with_context(|| {
-        format!(
-            "claim {} stays Pending until this command is run again",
-            Title::of_key(&claim_name(key))
-        )
-    })?;
-    forget_source(cluster, tasks, dialog, &source).await;
-    Ok(placed)
+impl NewClaim {
+    /// Fails if the claim cannot get this data, or not on `node`. It changes nothing.
+    pub(crate) async fn observe(
+        cluster: &Cluster,
+        key: ObjectKey,
+        source: Source,
+        node: Option<&str>,
+    ) -> anyhow::Result<Self> {
+        if let Some(snapshot) = source.snapshot().filter(|snapshot| snapshot.is_file) {
+            return Err(PlanError::SnapshotOfFile(snapshot.short_id().to_owned()).into());
+        }
+        let released = match &source {
+            Source::Trash(entry) => cluster.released_volume(entry).await?,
+            _ => None,
+        };
+        let origin = Origin::of(&source, released).with_context(|| {
+            format!(
+                "there is no copy of claim {}",
+                Title::of_key(&claim_name(&key))
+            )
+        })?;
+        let node = cluster.choose_node(&origin.node, node).await?;
+        check_node(&source, node.metadata.name.as_deref().unwrap_or_default())?;
+        Ok(Self {
+            key,
+            source,
+            origin,
+            node,
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(key: ObjectKey, source: Source) -> Self {
+        Self {
+            key,
+            origin: Origin::of(&source, None).expect("it is a copy"),
+            source,
+            node: Node::default(),
+        }
+    }
+
+    pub(crate) fn steps(&self) -> impl Iterator<Item = CreateStep> + use<> {
+        let forget = matches!(self.source, Source::Trash(_)).then_some(CreateStep::Forget);
+        [CreateStep::Reserve, CreateStep::Fill]
+            .into_iter()
+            .chain(forget)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CreateStep {
+    /// Creates the claim, which stays Pending.
+    Reserve,
+    /// Puts the data in place, and then creates the PersistentVolume.
+    Fill,
+    /// Removes the record of a source that has left the trash.
+    Forget,
+}
+
+impl CreateStep {
+    pub(crate) fn name(self, claim: &NewClaim) -> String {
+        let verb = match self {
+            Self::Reserve => "reserve",
+            Self::Fill => "fill",
+            Self::Forget => "forget",
+        };
+        format!("{verb}/{}", claim.key.name)
+    }
+}
+
+/// How far the steps of the last claim have come.
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Nowhere,
+    Reserved(Box<NewVolume>),
+    Filled,
+}
+
+/// Carries out the steps of one claim after another.
+pub(crate) struct Creator<'a> {
+    admin: &'a Admin,
+    copies: &'a Copies,
+    /// It has the titles of the volumes.
+    app: Option<&'a AppContents>,
+    stage: Stage,
+}
+
+impl<'a> Creator<'a> {
+    pub(crate) fn new(admin: &'a Admin, copies: &'a Copies, app: Option<&'a AppContents>) -> Self {
+        Self {
+            admin,
+            copies,
+            app,
+            stage: Stage::Nowhere,
+        }
+    }
+
+    /// Returns the volume that the step has filled. After a failure, the claim's later steps do nothing.
+    pub(crate) async fn run(
+        &mut self,
+        step: CreateStep,
+        claim: &NewClaim,
+    ) -> anyhow::Result<Option<RestoredVolume>> {
+        let Admin {
+            cluster,
+            tasks,
+            dialog,
+            ..
+        } = self.admin;
+        let NewClaim {
+            key,
+            source,
+            origin,
+            ..
+        } = claim;
+        match (step, std::mem::take(&mut self.stage)) {
+            (CreateStep::Reserve, _) => {
+                dialog.note(&format!("restoring {}", dialog.describe(source, self.app)));
+                let reserved =
+                    reserve_claim(cluster, dialog, self.copies, source, origin, key).await?;
+                let spec = reserved.spec.clone().unwrap_or_default();
+                let class_name = spec.storage_class_name.unwrap_or_default();
+                self.stage = Stage::Reserved(Box::new(NewVolume {
+                    destination: Destination {
+                        volume: spec.volume_name.unwrap_or_default(),
+                        namespace: key.namespace.clone(),
+                        claim: key.name.clone(),
+                        keeps_path: false,
+                    },
+                    class: class(&cluster.client, &class_name, origin).await?,
+                    claim: reserved,
+                    node: claim.node.clone(),
+                }));
+            }
+            (CreateStep::Fill, Stage::Reserved(new)) => {
+                let filled = fill(self.admin, &new, source, origin, key, self.app).await;
+                let placed = filled.with_context(|| {
+                    format!(
+                        "claim {} stays Pending until this command is run again",
+                        Title::of_key(&claim_name(key))
+                    )
+                })?;
+                self.stage = Stage::Filled;
+                return Ok(Some(placed));
+            }
+            (CreateStep::Forget, Stage::Filled) => {
+                forget_source(cluster, tasks, dialog, source).await
+            }
+            (CreateStep::Fill | CreateStep::Forget, _) => {}
+        }
+        Ok(None)
+    }
 }
 
 /// The claim comes first and names its volume, so that no empty one is provisioned for it meanwhile.
@@ -199,6 +303,38 @@ async fn reserve_claim(
         .await?)
 }
 
+/// A copy under another name gets no labels, or the original's release would take it for its own.
+async fn template(
+    cluster: &Cluster,
+    dialog: &Dialog,
+    copies: &Copies,
+    source: &Source,
+    key: &ObjectKey,
+) -> ClaimTemplate {
+    let snapshot = match source {
+        Source::Snapshot(snapshot, _) if snapshot.host == claim_name(key) => Some(snapshot),
+        Source::Trash(entry) if entry.claim == claim_name(key) => match &entry.template {
+            Some(template) => return template.clone(),
+            None => copies
+                .snapshots
+                .iter()
+                .rfind(|one| one.volume == entry.volume && one.is_complete()),
+        },
+        _ => return ClaimTemplate::default(),
+    };
+    let read = async {
+        let snapshot = snapshot.context("the trash does not record them")?.clone();
+        let restic = cluster.restic().await?;
+        blocking(move || receipt::claim_of(&restic, &snapshot)).await
+    };
+    read.await.unwrap_or_else(|error| {
+        dialog.note(&format!(
+            "warning: the claim comes back without its labels and annotations: {error:#}"
+        ));
+        ClaimTemplate::default()
+    })
+}
+
 async fn ensure_namespace(client: &Client, dialog: &Dialog, name: &str) -> anyhow::Result<()> {
     if client.get_opt::<Namespace>(None, name).await?.is_none() {
         let mut namespace = Namespace::default();
@@ -227,7 +363,6 @@ async fn class(client: &Client, name: &str, origin: &Origin) -> anyhow::Result<S
     Ok(class)
 }
 
-/// Puts the data in place, and then creates the PersistentVolume.
 async fn fill(
     admin: &Admin,
     new: &NewVolume,

@@ -189,14 +189,6 @@ impl Holds {
         }
     }
 
-    /// Opens a hold and takes it over, for a command that records no checkpoint.
-    pub(super) async fn resume(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
-        let mut hold = self.open(claims).await?;
-        self.take_over(&mut hold).await?;
-        (hold.record.undo, hold.record.checkpoint) = (None, None);
-        Ok(hold)
-    }
-
     /// Makes this command the owner of a hold that [`Self::find_hold`] has found, if any.
     pub(super) async fn take_over(&self, hold: &mut Hold) -> Result<(), HoldError> {
         if !hold.exists() || hold.is_own {

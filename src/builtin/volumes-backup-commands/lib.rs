@@ -70,7 +70,7 @@ pub use remove::{back_up_for_removal, remove, shared_by_path};
 pub use replicated::convert::{Consent, convert_to_local, convert_to_replicated};
 pub use replicated::promote::promote;
 pub use restart::restart_app;
-pub use restore::{restore, restore_to};
+pub use restore::{VolumeRestore, restore, restore_to};
 pub use sampan_volumes_backup_core::plan::apps::AppContents;
 pub use sampan_volumes_backup_core::plan::namespace::SavedNamespace;
 pub use sampan_volumes_backup_core::plan::selection::Selection;

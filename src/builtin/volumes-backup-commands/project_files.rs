@@ -12,7 +12,7 @@ use sampan_types::app::AppKind;
 use sampan_types::backup::RECOVER_IN_USE;
 use sampan_types::keys;
 use sampan_volumes_backup_core::project_files::{
-    ProjectFiles, RecordError, RecordLocation, is_below,
+    ProjectFiles, RecordError, RecordLocation, grant_to_home, is_below,
 };
 use sampan_volumes_backup_core::task::{Action, FileReport, SomePaths};
 use sampan_volumes_backup_core::workloads::target;
@@ -196,6 +196,9 @@ pub(super) async fn restore_project_files(
     is_only_at_home: bool,
 ) -> anyhow::Result<FileRestore> {
     let mut records = RecordLocation::list(client, Some(project)).await?;
+    if !records.is_empty() {
+        grant_to_home(client, project).await?;
+    }
     if is_only_at_home && !records.is_empty() {
         // The owner may have cleared the node that the project has left.
         let namespace: Namespace = client.get(None, project).await?;

@@ -8,10 +8,11 @@ use sampan_message::{Title, command};
 use sampan_volumes::claim_name;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::plan::source::Copies;
+use sampan_volumes_backup_core::plan::source::{Copies, Source};
 use sampan_volumes_backup_core::task::{Action, Outcome};
 
 use crate::replicated::purge_replicated;
+use crate::unclaimed::delete_released;
 use crate::{Cluster, Dialog, Tasks};
 
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -141,4 +142,25 @@ async fn wait_for_reclaim(
         }
     }
     Ok(())
+}
+
+/// Removes the record of a volume that has left the trash, or the PersistentVolume that an unclaimed directory had.
+pub(super) async fn forget_source(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    dialog: &Dialog,
+    source: &Source,
+) {
+    let Source::Trash(entry) = source else { return };
+    let forgotten = match entry.unclaimed_path {
+        Some(_) => delete_released(cluster, entry).await,
+        None if source.replicated().is_some() => Ok(()),
+        None => delete_trashed(&cluster.client, tasks, entry).await,
+    };
+    if let Err(error) = forgotten {
+        dialog.note(&format!(
+            "warning: {} is restored, but its old record remains: {error:#}",
+            entry.volume
+        ));
+    }
 }

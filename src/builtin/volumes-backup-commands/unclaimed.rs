@@ -7,7 +7,7 @@ use sampan_volumes::claim_name;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use sampan_volumes_backup_core::plan::source::{Copies, Source};
 
-use crate::{AppContents, Cluster, Dialog, Selection};
+use crate::{Cluster, Dialog, Selection};
 
 /// Each restore adds one, so a claim may have many.
 const MAX_NOTED: usize = 3;
@@ -33,37 +33,27 @@ pub(super) fn name_unclaimed(
     }
 }
 
-/// Asks before a claim that has lost only its PersistentVolume gets another copy than its own directory.
-pub(super) async fn confirm_over_orphan(
+/// The directory of a claim that has lost only its PersistentVolume, unless the owner has named a directory as the `source`.
+pub(super) async fn orphan_of(
     cluster: &Cluster,
-    dialog: &Dialog,
     key: &ObjectKey,
     source: &Source,
-    app: Option<&AppContents>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<UnusedVolume>> {
     let is_named = matches!(source, Source::Trash(entry) if entry.unclaimed_path.is_some());
     let Some(claim) = cluster.claim(key).await?.filter(|_| !is_named) else {
-        return Ok(());
+        return Ok(None);
     };
     let phase = claim.status.and_then(|status| status.phase);
     if phase.as_deref() == Some("Pending") {
-        return Ok(());
+        return Ok(None);
     }
     let volume = claim.spec.and_then(|spec| spec.volume_name);
-    let all = cluster.unclaimed().await?;
-    let is_own = |found: &&UnusedVolume| {
-        found.reason == Reason::Orphaned && Some(&found.volume) == volume.as_ref()
-    };
-    let Some(own) = all.iter().find(is_own) else {
-        return Ok(());
-    };
-    dialog
-        .ask(format!(
-            "The latest {}.\nMove that aside, and restore {} instead?",
-            own.describe(),
-            dialog.describe(source, app)
-        ))
-        .await
+    let mut all = cluster.unclaimed().await?.into_iter();
+    Ok(
+        all.find(|found| {
+            found.reason == Reason::Orphaned && Some(&found.volume) == volume.as_ref()
+        }),
+    )
 }
 
 /// Its directory is another volume's now.

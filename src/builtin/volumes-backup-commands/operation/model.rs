@@ -98,7 +98,12 @@ impl World {
     }
 
     pub fn is_running(&self) -> bool {
-        self.is_installed && self.held.is_empty() && self.volumes.len() == self.claims.len()
+        self.is_installed
+            && self.held.is_empty()
+            && self
+                .claims
+                .iter()
+                .all(|claim| self.volumes.contains_key(claim))
     }
 
     /// As a plan observes it. It has the name of its claim.
@@ -143,7 +148,8 @@ impl World {
             return;
         }
         self.last_write += 1;
-        for (claim, node) in &self.volumes {
+        for claim in &self.claims {
+            let node = &self.volumes[claim];
             let copies = self
                 .copies
                 .entry((claim.clone(), Place::disk(node)))
@@ -382,10 +388,10 @@ pub fn interrupt_everywhere(
         let mut given_up = killed.clone();
         if given_up.hold.is_some() && !given_up.is_committed() {
             given_up.release().expect("nothing kills it");
-            assert_eq!(
-                given_up.volumes, start.volumes,
-                "giving up has left a change"
-            );
+            // A missing volume that has come back stays.
+            let mut volumes = given_up.volumes.clone();
+            volumes.retain(|claim, _| start.volumes.contains_key(claim));
+            assert_eq!(volumes, start.volumes, "giving up has left a change");
         }
         finish(command, given_up);
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use k8s_openapi::api::core::v1::Namespace;
 use sampan_client::Client;
 use sampan_compose::commands::{ClusterAccess, Session, StartOptions};
 use sampan_message::{Title, command};
@@ -15,6 +16,7 @@ use sampan_types::app::AppKind;
 use sampan_volumes_backup_commands::{
     self as data, Admin, AppContents, MoveRequest, RestoreRequest,
 };
+use sampan_types::project_start::project_flags;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_node::relative_path;
 use sampan_volumes_backup_repository::restic::Restic;
@@ -265,8 +267,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             return Ok(());
         }
         let project = is_for_compose.then(|| Session::for_app(access, &app, terminal.clone()));
-        if is_for_compose {
-            style::add_project_flag("-p", &app.title);
+        if app.app.kind == AppKind::ComposeProject {
+            let namespace: Namespace = operator.client().get(None, &app.app.namespace).await?;
+            style::set_project(project_flags(&json!(namespace), &app.title));
         }
         invocation.project = project.as_ref();
         volume::run_or_abandon(

@@ -22,7 +22,7 @@ use sampan_compose::diagnostic::Diagnostic;
 use sampan_compose::load::{self, LoadOptions, LoadedProject};
 use sampan_compose::model::Project;
 use sampan_compose::plan::Plan;
-use sampan_message::{Title, command};
+use sampan_message::{ProjectFlags, Title, command};
 use sampan_util::text::one_line;
 use serde_json::json;
 
@@ -56,6 +56,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
 
 /// Has the next steps in messages choose the same project.
 fn repeat_project_flags(matches: &ArgMatches) {
+    let mut project = ProjectFlags::NONE;
     for (id, flag) in [
         ("file", "-f"),
         ("project-name", "-p"),
@@ -64,9 +65,22 @@ fn repeat_project_flags(matches: &ArgMatches) {
         ("project-directory", "--project-directory"),
     ] {
         for value in matches.get_raw(id).into_iter().flatten() {
-            style::add_project_flag(flag, &value.to_string_lossy());
+            project
+                .flags
+                .push((flag, value.to_string_lossy().into_owned()));
         }
     }
+    style::set_project(project);
+}
+
+/// Like [`repeat_project_flags`], once the files are read: also with the variables, and for any working directory.
+fn repeat_start(project: &Project) {
+    let mut flags = project.start.repeated(&project.name);
+    if flags.flags.is_empty() {
+        flags.name = None;
+        flags.directory = None;
+    }
+    style::set_project(flags);
 }
 
 fn load_options(matches: &ArgMatches) -> anyhow::Result<LoadOptions> {
@@ -199,6 +213,7 @@ impl Invocation<'_> {
     }
 
     fn connect(&self, name: &str, project: Option<&Project>) -> anyhow::Result<()> {
+        project.into_iter().for_each(repeat_start);
         let terminal = Terminal::new(self.flag("yes"));
         let terminal = Arc::new(if self.action == Action::Restore {
             terminal.without_pipe()
@@ -213,6 +228,11 @@ impl Invocation<'_> {
             );
             Title::set_home(&sampan_compose::convert::names::namespace(name));
             let work = async {
+                if ![Action::Up, Action::List].contains(&self.action)
+                    && let Some(recorded) = session.recorded_flags(project).await?
+                {
+                    style::set_project(recorded);
+                }
                 let names_volumes = matches!(
                     self.action,
                     Action::Up | Action::Down | Action::Undo | Action::Restore

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::ArgMatches;
-use sampan_message::Style;
+use sampan_message::{ProjectFlags, Style};
 use sampan_volumes_backup_commands::Admin;
 use sampan_volumes_backup_core::plan::titles::VolumeTitles;
 
@@ -23,6 +23,7 @@ pub(crate) fn begin(command: &str, given: &ArgMatches) {
     Style::update(|style| {
         style.uses_sudo = std::env::var_os("SUDO_USER").is_some_and(|user| !user.is_empty());
         style.wraps_kubectl = true;
+        style.project.is_partial = true;
     });
 }
 
@@ -32,9 +33,9 @@ fn prints_json(given: &ArgMatches) -> bool {
     crate::format::is_json(given) || ["output", "format"].iter().any(is_json)
 }
 
-/// Makes each `sampan compose` in a message repeat a flag.
-pub(crate) fn add_project_flag(flag: &'static str, value: &str) {
-    Style::update(|style| style.project_flags.push((flag, value.to_owned())));
+/// Makes each `sampan compose` in a message choose this project.
+pub(crate) fn set_project(project: ProjectFlags) {
+    Style::update(|style| style.project = project);
 }
 
 pub(crate) fn add_titles(titles: &VolumeTitles) {

@@ -2,17 +2,19 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::path::{Path, PathBuf};
 
 use sampan_util::text::{bounded, shell_word};
 
-use crate::Style;
 use crate::untrusted::MAX_BYTES;
+use crate::{ProjectFlags, Style};
 
 const PLACEHOLDER: &str = "{}";
 
 /// What precedes a further command in a stored line.
 const STORED_SEPARATORS: [&str; 2] = [" | ", "; then: "];
+
+/// The Compose commands that apply a project's files, and so do harm with the wrong ones.
+const APPLYING_COMMANDS: [&str; 4] = ["up", "pull", "run", "build"];
 
 /// How a template names each of our programs. The first match counts.
 const PROGRAMS: [(&str, Program); 4] = [
@@ -62,7 +64,8 @@ pub struct Command {
     /// Whether it needs `sudo` in every style, as when it is typed on another machine.
     needs_root: bool,
     arguments: Vec<Part>,
-    app: Option<Box<App>>,
+    /// That of a Compose command, if it is not the project of the running one.
+    project: Option<Box<ProjectFlags>>,
     /// Its reader's, if that differs from the current one.
     style: Option<Box<Style>>,
 }
@@ -87,15 +90,6 @@ enum Part {
     Command(Command),
 }
 
-/// An app is its namespace and its name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct App {
-    namespace: String,
-    name: String,
-    /// The directory in which the command runs, if that is known.
-    directory: Option<PathBuf>,
-}
-
 impl Command {
     /// Use [`command!`], which checks the number of values.
     pub fn new(template: &'static str, values: &[&dyn fmt::Display]) -> Self {
@@ -116,6 +110,9 @@ impl Command {
             }
         }
         let (mut command, rest) = Self::split_program(line);
+        if rest.starts_with(" -") {
+            command = command.in_project(ProjectFlags::NONE);
+        }
         command.arguments.push(Part::Words(rest.to_owned().into()));
         command
     }
@@ -133,7 +130,7 @@ impl Command {
             program,
             needs_root: without_sudo.is_some(),
             arguments: Vec::new(),
-            app: None,
+            project: None,
             style: None,
         };
         (command, rest)
@@ -176,26 +173,28 @@ impl Command {
         self
     }
 
-    /// Names the app: a Compose command gets the flags of that project, and any other `NAME -n NAMESPACE`.
+    /// Names the app: a Compose command gets the flags of that project as far as they are known, and any other
+    /// `NAME -n NAMESPACE`.
     #[must_use]
-    pub fn about(mut self, namespace: &str, name: &str) -> Self {
-        self.app = Some(Box::new(App {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            directory: None,
-        }));
-        if self.program == Program::Compose {
-            return self;
+    pub fn about(self, namespace: &str, name: &str) -> Self {
+        if self.program != Program::Compose {
+            return self.with_values("{} -n {}", &[&name, &namespace]);
         }
-        self.with_values("{} -n {}", &[&name, &namespace])
+        let current = Style::current().project;
+        if current.name.as_deref() == Some(name) {
+            return self.in_project(current);
+        }
+        self.in_project(ProjectFlags {
+            name: Some(name.to_owned()),
+            is_partial: true,
+            ..ProjectFlags::NONE
+        })
     }
 
-    /// Says that the command runs in this directory of its app, which may make a flag needless.
+    /// Gives a Compose command the flags of this project, in place of those of the running command.
     #[must_use]
-    pub fn in_directory(mut self, directory: &Path) -> Self {
-        if let Some(app) = &mut self.app {
-            app.directory = Some(directory.to_owned());
-        }
+    pub fn in_project(mut self, project: ProjectFlags) -> Self {
+        self.project = Some(Box::new(project));
         self
     }
 
@@ -208,53 +207,58 @@ impl Command {
 
     /// The line to type.
     pub fn render(&self, style: &Style) -> String {
+        let mut line = self.words(style);
+        if self.applies_files() {
+            let project = self.project(style);
+            if let Some(directory) = &project.directory {
+                line = format!("cd {} && {line}", quoted(directory, true));
+            }
+            if project.is_partial {
+                line += "   # add your usual flags, such as -f or --env-file";
+            }
+        }
+        line
+    }
+
+    /// The line without what stands only at its start and its end.
+    fn words(&self, style: &Style) -> String {
         let is_ours = match self.program {
             Program::Other => false,
             Program::Kubectl => style.wraps_kubectl,
             Program::Sampan | Program::Compose | Program::WrappedKubectl => true,
         };
-        let mut line = String::new();
-        if self.needs_root || (is_ours && style.uses_sudo) {
-            line += "sudo ";
-        }
-        line += match self.program {
-            Program::Sampan => "sampan",
-            Program::Compose => "sampan compose",
-            Program::Kubectl if !is_ours => "kubectl",
-            Program::Kubectl | Program::WrappedKubectl => "sampan kubectl",
-            Program::Other => "",
+        let uses_sudo = self.needs_root || (is_ours && style.uses_sudo);
+        let sudo = if uses_sudo { "sudo " } else { "" };
+        let mut line = match self.program {
+            Program::Compose => self.project(style).program(uses_sudo, self.applies_files()),
+            Program::Sampan => format!("{sudo}sampan"),
+            Program::Kubectl if !is_ours => format!("{sudo}kubectl"),
+            Program::Kubectl | Program::WrappedKubectl => format!("{sudo}sampan kubectl"),
+            Program::Other => sudo.to_owned(),
         };
-        if self.program == Program::Compose {
-            for (flag, value) in self.project_flags(style) {
-                line += &format!(" {flag} {}", shell_word(&value));
-            }
-        }
 
         for part in &self.arguments {
             match part {
                 Part::Words(words) => line += words,
                 Part::Value(value) => line += &quoted(value, line.ends_with(' ')),
+                // The first Compose command of a line has changed the directory for the later ones.
+                Part::Command(command) if self.applies_files() => line += &command.words(style),
                 Part::Command(command) => line += &command.render(style),
             }
         }
         line
     }
 
-    /// The flags that choose the project of a Compose command. Without an app, that is the project of the running command.
-    ///
-    /// Nothing records yet how a project was started. Once something does, its files, env files and profiles belong here.
-    fn project_flags(&self, style: &Style) -> Vec<(&'static str, String)> {
-        let Some(app) = &self.app else {
-            return style.project_flags.clone();
+    fn project<'a>(&'a self, style: &'a Style) -> &'a ProjectFlags {
+        self.project.as_deref().unwrap_or(&style.project)
+    }
+
+    fn applies_files(&self) -> bool {
+        let Some(Part::Words(words)) = self.arguments.first() else {
+            return false;
         };
-        if app
-            .directory
-            .as_ref()
-            .is_some_and(|directory| directory.ends_with(&app.name))
-        {
-            return Vec::new();
-        }
-        vec![("-p", app.name.clone())]
+        let subcommand = words.split_whitespace().next().unwrap_or_default();
+        self.program == Program::Compose && APPLYING_COMMANDS.contains(&subcommand)
     }
 }
 
@@ -292,10 +296,19 @@ mod tests {
     #[test]
     fn a_next_step_is_typed_as_the_running_command_was() {
         let style = Style {
-            project_flags: vec![("-f", "/srv/my app.yaml".to_owned())],
+            project: ProjectFlags {
+                flags: vec![("-f", "/srv/my app.yaml".to_owned())],
+                ..ProjectFlags::NONE
+            },
             ..Style::SERVER
         };
-        let up = command!("sampan compose up").about("b", "b");
+        let in_b = |command: Command| {
+            command.in_project(ProjectFlags {
+                name: Some("b".to_owned()),
+                directory: Some("/b".to_owned()),
+                ..ProjectFlags::NONE
+            })
+        };
         #[rustfmt::skip]
         let cases = [
             (command!("sampan backup now"), "sampan backup now", "sudo sampan backup now"),
@@ -304,8 +317,10 @@ mod tests {
             (command!("sampan kubectl cp"), "sampan kubectl cp", "sudo sampan kubectl cp"),
             (command!("ip route").comment("here"), "ip route   # here", "ip route   # here"),
             (command!("sampan compose logs"), "sampan compose logs", "sudo sampan compose -f '/srv/my app.yaml' logs"),
-            (up.clone(), "sampan compose -p b up", "sudo sampan compose -p b up"),
-            (up.in_directory(Path::new("/srv/b")), "sampan compose up", "sudo sampan compose up"),
+            (command!("sampan compose undo").about("b", "b"), "sampan compose -p b undo", "sudo sampan compose -p b undo"),
+            (in_b(command!("sampan compose undo")), "sampan compose -p b undo", "sudo sampan compose -p b undo"),
+            (in_b(command!("sampan compose up")), "cd /b && sampan compose up", "cd /b && sudo sampan compose up"),
+            (Command::stored("sampan compose -p b undo"), "sampan compose -p b undo", "sudo sampan compose -p b undo"),
             (command!("sampan app undo").about("b", "a"), "sampan app undo a -n b", "sudo sampan app undo a -n b"),
             (Command::stored("kubectl a\nb | kubectl c"), "kubectl a b | kubectl c", "sudo sampan kubectl a b | sudo sampan kubectl c"),
             (
@@ -342,6 +357,21 @@ mod tests {
                 String::from_utf8(output.stdout).unwrap(),
                 format!("<{value}><--to={value}><end>")
             );
+        }
+    }
+
+    #[test]
+    fn a_shell_stops_at_a_variable_that_is_unset_and_exports_the_others() {
+        let project = ProjectFlags {
+            variables: vec!["DATA".to_owned(), "A;echo run".to_owned()],
+            ..ProjectFlags::NONE
+        };
+        let up = command!("sampan compose up").in_project(project);
+        for (setup, expected) in [("", ""), ("DATA='a b';", "a b\n")] {
+            let script = format!("sampan() {{ printenv DATA || echo ran; }}; {setup} {up}");
+            let mut shell = std::process::Command::new("bash");
+            let output = shell.env_remove("DATA").args(["-c", &script]).output();
+            assert_eq!(output.unwrap().stdout, expected.as_bytes(), "{script}");
         }
     }
 

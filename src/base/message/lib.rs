@@ -4,11 +4,13 @@
 //! is made safe and put into the owner's terms where it enters a message, and no code rewrites the finished text.
 
 mod command;
+mod project;
 mod style;
 mod title;
 mod untrusted;
 
 pub use command::{Command, count_placeholders};
+pub use project::{ProjectFlags, is_variable_name};
 pub use style::Style;
 pub use title::Title;
 pub use untrusted::Untrusted;

@@ -2,6 +2,8 @@
 
 use parking_lot::RwLock;
 
+use crate::ProjectFlags;
+
 /// That of this process. Only the command line changes it, so what a node or a controller stores is plain.
 static CURRENT: RwLock<Style> = RwLock::new(Style::PLAIN);
 
@@ -12,8 +14,8 @@ pub struct Style {
     pub uses_sudo: bool,
     /// Whether `kubectl` is typed as `sampan kubectl`. Plain kubectl has no kubeconfig after an installation.
     pub wraps_kubectl: bool,
-    /// The flags, with their values, that have chosen the Compose project of the running command.
-    pub project_flags: Vec<(&'static str, String)>,
+    /// What chooses the Compose project of the running command.
+    pub project: ProjectFlags,
 }
 
 impl Style {
@@ -21,14 +23,14 @@ impl Style {
     pub const PLAIN: Self = Self {
         uses_sudo: false,
         wraps_kubectl: false,
-        project_flags: Vec::new(),
+        project: ProjectFlags::NONE,
     };
 
     /// For a user on a server, where only root can read the kubeconfig. Notifications and the dashboard assume that.
     pub const SERVER: Self = Self {
         uses_sudo: true,
         wraps_kubectl: true,
-        project_flags: Vec::new(),
+        project: ProjectFlags::NONE,
     };
 
     /// The style in which this process shows commands.

@@ -80,6 +80,8 @@ pub const COMPOSE_SECRETS_DIGEST: &str = "compose.sampan.io/secrets-digest";
 pub const COMPOSE_SERVICE: &str = "compose.sampan.io/service";
 /// The annotation of a claim with the volume's name in Docker, or the path in the container or on the host.
 pub const COMPOSE_SOURCE: &str = "compose.sampan.io/source";
+/// On the Namespace: how the project was last started. See [`crate::project_start`].
+pub const COMPOSE_START: &str = "compose.sampan.io/start";
 /// On the Namespace, `EARLIER UNDONE [ID]` on each line: the images that `undo` has brought back, and those that they replace.
 pub const COMPOSE_UNDONE: &str = "compose.sampan.io/undone";
 /// The label of a claim that says what it replaces: `named`, `anonymous` or `bind`.

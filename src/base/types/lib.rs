@@ -8,6 +8,7 @@ pub mod certificate;
 pub mod crd;
 pub mod inventory;
 pub mod keys;
+pub mod project_start;
 pub mod reboot;
 pub mod replicated;
 pub mod upgrade;

@@ -1,11 +1,9 @@
 //! The commands that apply an update, for the owner to paste. Pure.
 
-use std::path::Path;
-
 use sampan_api::json::Json as _;
 use sampan_message::{Command, command};
 use sampan_types::app::AppKind;
-use sampan_types::keys;
+use sampan_types::project_start::project_flags;
 use serde_json::Value;
 
 use crate::inventory::UsedImage;
@@ -21,18 +19,9 @@ pub fn for_project_again(namespace: &Value) -> Command {
 }
 
 fn pull_and(namespace: &Value, up: Command) -> Command {
-    let directory = namespace.annotation(keys::COMPOSE_DIRECTORY).unwrap_or(".");
-    let project = namespace
-        .annotation(keys::COMPOSE_NAME)
-        .unwrap_or(namespace.name());
-    let in_project = |command: Command| {
-        command
-            .about(namespace.name(), project)
-            .in_directory(Path::new(directory))
-    };
-    command!("cd {}", directory)
-        .then(" && ", in_project(command!("sudo sampan compose pull")))
-        .then(" && ", in_project(up))
+    let project = project_flags(namespace, namespace.name());
+    let pull = command!("sudo sampan compose pull").in_project(project.clone());
+    pull.then(" && ", up.in_project(project))
 }
 
 /// Gives a container the image with this digest. `namespace` is that of its app.
@@ -63,22 +52,24 @@ pub fn for_image(image: &UsedImage, digest: &str, namespace: &Value) -> Command 
 
 #[cfg(test)]
 mod tests {
+    use sampan_types::keys;
     use serde_json::json;
 
     use super::*;
     use crate::inventory::tests::{chart, project};
 
     #[test]
-    fn a_project_is_named_unless_its_directory_names_it() {
+    fn a_project_is_updated_as_it_was_started() {
         let mut namespace = project("app:1").namespaces.remove(0);
         assert_eq!(
             for_project(&namespace).to_string(),
-            "cd /srv/notes && sudo sampan compose pull && sudo sampan compose up"
+            "cd /srv/notes && sudo sampan compose pull && sudo sampan compose up   # add your usual flags, such as -f or --env-file"
         );
-        namespace["metadata"]["annotations"][keys::COMPOSE_DIRECTORY] = json!("/srv/my $(apps)");
+        namespace["metadata"]["annotations"][keys::COMPOSE_START] =
+            json!("format=1\ndirectory=/srv/my $(apps)\n-f=/a.yaml\n");
         assert_eq!(
             for_project(&namespace).to_string(),
-            "cd '/srv/my $(apps)' && sudo sampan compose -p notes pull && sudo sampan compose -p notes up"
+            "cd '/srv/my $(apps)' && sudo sampan compose -f /a.yaml -p notes pull && sudo sampan compose -f /a.yaml -p notes up"
         );
     }
 

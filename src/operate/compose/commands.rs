@@ -13,6 +13,7 @@ mod docker;
 mod docker_images;
 mod docker_volumes;
 mod down;
+mod dropped_files;
 mod error;
 mod exec;
 mod facts;
@@ -33,6 +34,7 @@ mod replicate;
 mod rollout;
 mod routes;
 mod run;
+mod start_record;
 mod storage;
 mod summary;
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod scalar;
 mod schema;
 mod select;
 mod short;
+mod start;
 #[cfg(test)]
 mod tests;
 mod user;
@@ -78,6 +79,7 @@ pub struct LoadedProject {
 pub fn load(options: &LoadOptions) -> Result<LoadedProject, Diagnostics> {
     Context::run(options, |context| {
         let (mut scope, files) = discover::project(context)?;
+        let chosen_files = [&context.files[..], &files].concat();
         let documents = assemble::read_all(context, &files)?;
         let name = discover::name(context, &scope, &documents)?;
         scope
@@ -92,6 +94,8 @@ pub fn load(options: &LoadOptions) -> Result<LoadedProject, Diagnostics> {
         select::drop_unused_resources(&mut tree);
 
         let mut project = decode::project(&tree)?;
+        project.start = start::describe(context, &scope.directory, &chosen_files);
+        project.variables = std::mem::take(&mut context.variables);
         project.directory = scope.directory;
         project.files = std::mem::take(&mut context.files);
         project.disabled = disabled;

@@ -8,6 +8,7 @@ mod service;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use sampan_types::project_start::ProjectStart;
 use serde::Deserialize;
 
 pub use self::service::*;
@@ -35,6 +36,12 @@ pub struct Project {
     /// The Compose files and files of variables that were read, each once.
     #[serde(skip)]
     pub files: Vec<PathBuf>,
+    /// How this load can be repeated.
+    #[serde(skip)]
+    pub start: ProjectStart,
+    /// The names of the variables that the files use, whether they are set or not.
+    #[serde(skip)]
+    pub variables: BTreeSet<String>,
     /// The services named on the command line and their dependencies; without names, all of `services`.
     #[serde(skip)]
     pub selected: BTreeSet<String>,

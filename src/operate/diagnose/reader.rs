@@ -3,7 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use sampan_message::{Command, Style, command};
+use sampan_message::{Command, ProjectFlags, Style, command};
+use sampan_types::project_start::project_flags;
 use serde_json::Value;
 
 use crate::facts::{EventField, Fact, Facts, Failure, Query};
@@ -450,6 +451,12 @@ impl<'a> Reader<'a> {
             url: self.url.cloned(),
             ..Diagnosis::new(subject, finding, chain)
         }
+    }
+
+    /// What a command needs in order to choose the Compose project of this namespace.
+    pub(crate) fn project(&self, namespace: &str) -> ProjectFlags {
+        let lookup = self.lookup((Kind::Namespace, "", namespace), Need::Detail);
+        project_flags(lookup.ok().flatten().unwrap_or(&Value::Null), namespace)
     }
 
     /// The command as the reader of the diagnosis types it. Messages and the published dashboard assume a server.

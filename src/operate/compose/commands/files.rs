@@ -62,7 +62,7 @@ pub(super) fn select(project: &Project, plan: &Plan, options: &Options) -> FileS
 }
 
 /// The node whose files are this machine's: the project's own, if that is among them.
-fn local_node(survey: &Survey) -> Option<&String> {
+pub(super) fn local_node(survey: &Survey) -> Option<&String> {
     let home = survey.options.home_node.as_ref();
     home.filter(|_| survey.is_at_home())
         .or(survey.local_nodes.first())

@@ -16,7 +16,8 @@ use super::image_changes::new_images;
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
 use super::{
-    Choices, PullPolicy, Session, files, hidden_files, originals, record, refuse, run, user,
+    Choices, PullPolicy, Session, files, hidden_files, originals, record, refuse, run,
+    start_record, user,
 };
 use crate::model::{Project, StringMap};
 use crate::plan::{ClaimSource, Facts, Plan, Workload};
@@ -82,6 +83,7 @@ impl Session {
         let mut survey = self.survey(project, &options.choices).await?;
         self.confirm_directory(&survey.record, &project.directory, options.dry_run)
             .await?;
+        self.warn_of_other_start(&survey.record, project);
         let key_secret = self.key_secret().await?;
         survey.options.digest_key = Some(key_secret.text("data.key").into());
         let project = &self.survey_docker(project, &mut survey, options).await?;
@@ -94,6 +96,8 @@ impl Session {
         let unused = originals::unused_claims(&plan, &survey.claims);
         let own_files = files::select(project, &plan, &survey.options);
         self.confirm_files(&survey, &own_files, options.dry_run)
+            .await?;
+        self.confirm_dropped_files(&survey, &own_files, options)
             .await?;
         changes::narrow(&mut plan, project);
         run::set_apart(&mut plan, options.one_off.as_deref());
@@ -116,6 +120,13 @@ impl Session {
         }
 
         let live = self.live_objects().await?;
+        start_record::remember(
+            &mut plan.namespace_object,
+            &survey.record,
+            project,
+            &live,
+            options.one_off.is_some(),
+        );
         if !options.update_again {
             self.skip_undone(&mut plan, &survey.record, &live);
         }

@@ -11,13 +11,17 @@ use crate::model::StringMap;
 
 /// Adds the values that depend on the scope, which differs for an included project.
 pub fn scoped_values(context: &mut Context, tree: &mut Node, scope: &Scope) -> Result<()> {
-    let mut pass_through = |name: &str, node: &mut Node| match scope.variables.get(name) {
-        Some(value) if node.is_null() => {
-            node.value = value.as_str().into();
-            node.has_variable = true;
-            context.charge(value.len(), &node.location)
+    let mut pass_through = |name: &str, node: &mut Node| {
+        if !node.is_null() {
+            return Ok(());
         }
-        _ => Ok(()),
+        context.variables.insert(name.to_owned());
+        let Some(value) = scope.variables.get(name) else {
+            return Ok(());
+        };
+        node.value = value.as_str().into();
+        node.has_variable = true;
+        context.charge(value.len(), &node.location)
     };
 
     for (_, service) in tree.entries_mut("services") {

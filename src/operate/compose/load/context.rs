@@ -36,6 +36,8 @@ pub struct Context<'a> {
     pub errors: BTreeSet<Diagnostic>,
     /// The files that were read, apart from pipes.
     pub files: Vec<PathBuf>,
+    /// The names of the variables that were looked up.
+    pub variables: BTreeSet<String>,
     used_bytes: usize,
 }
 
@@ -50,6 +52,7 @@ impl<'a> Context<'a> {
             warnings: BTreeSet::new(),
             errors: BTreeSet::new(),
             files: Vec::new(),
+            variables: BTreeSet::new(),
             used_bytes: 0,
         };
         match steps(&mut context) {

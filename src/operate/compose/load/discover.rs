@@ -98,7 +98,10 @@ pub fn split_variable<'a>(variables: &'a StringMap, name: &str, separator: &str)
         .collect()
 }
 
-fn absolute(options: &LoadOptions, files: impl IntoIterator<Item: AsRef<Path>>) -> Vec<PathBuf> {
+pub fn absolute(
+    options: &LoadOptions,
+    files: impl IntoIterator<Item: AsRef<Path>>,
+) -> Vec<PathBuf> {
     let resolve = |file: &Path| {
         if file == STDIN {
             file.to_owned()

@@ -68,6 +68,7 @@ impl VariableFile<'_> {
                 Assignment::Inherited => {
                     node.value = outer(name).map_or(Value::Null, Value::Text);
                     node.has_variable = true;
+                    context.variables.insert(name.to_owned());
                 }
                 Assignment::Literal(value) => node.value = value.into(),
                 Assignment::Template(value) => {

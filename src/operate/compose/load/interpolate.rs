@@ -114,6 +114,7 @@ impl Expansion<'_, '_> {
     fn value(&mut self, name: &str) -> Result<Option<String>> {
         let value = (self.lookup)(name);
         self.node.has_variable = true;
+        self.context.variables.insert(name.to_owned());
         self.context.charge(
             NODE_BYTES + value.as_ref().map_or(0, String::len),
             &self.node.location,

@@ -46,8 +46,12 @@ pub(super) fn environment(process: &StringMap, user: &User) -> StringMap {
 /// The user's variables as a new project gets them, for [`User::Recorded`].
 pub fn describing(process: &StringMap) -> StringMap {
     let mut variables = environment(process, &User::AtKeyboard);
-    variables.retain(|name, _| NAMES.contains(&name.as_str()) || OTHERS.contains(&name.as_str()));
+    variables.retain(|name, _| is_about_user(name));
     variables
+}
+
+pub(super) fn is_about_user(name: &str) -> bool {
+    NAMES.contains(&name) || OTHERS.contains(&name)
 }
 
 /// Whether a variable is unset, or has the value that root gets.

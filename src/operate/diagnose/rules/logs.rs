@@ -374,20 +374,24 @@ impl<'r, 'a> LogLine<'r, 'a> {
             ));
         }
         // Through the service, this reaches the right files also in a volume that is replicated.
+        let project = self.reader.project(self.pod.namespace());
         let chown = command!(
             "sudo sampan compose run --no-deps -u 0 --entrypoint chown {} -R",
             service
         );
+        let chown = chown.in_project(project.clone());
         let command = match id {
             Some(id) => command!(chown; "{} {}", id, path),
             // Older runtimes do not report the image's user, but a container of the service can.
             None => {
-                command!(chown; "$(sudo sampan compose run -T --no-deps --entrypoint id {} -u) {}", service, path)
+                let id = command!(
+                    "sudo sampan compose run -T --no-deps --entrypoint id {} -u)",
+                    service
+                );
+                command!(chown.then(" $(", id.in_project(project)); "{}", path)
             }
         };
-        Some(format!(
-            "{user} cannot write to {source}. In the project's directory, run `{command}`"
-        ))
+        Some(format!("{user} cannot write to {source}. Run `{command}`"))
     }
 
     fn read_only(&self) -> Option<String> {

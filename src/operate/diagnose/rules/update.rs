@@ -59,7 +59,7 @@ pub(super) fn older_than_data(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let update = match app.kind {
         AppKind::ComposeProject => format!(
             "run `{}` with the newer image",
-            reader.typed("sampan compose up")
+            reader.typed(command!("sampan compose up").in_project(reader.project(&app.namespace)))
         ),
         // Its controller replaces no Pod that has never been ready.
         _ if workload.starts_with("statefulset/") => {
@@ -124,7 +124,7 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
     let own = App::of(object);
 
     if own.kind == AppKind::ComposeProject {
-        problem.next = command!("sampan compose undo").about(&own.namespace, &own.name);
+        problem.next = command!("sampan compose undo").in_project(reader.project(&own.namespace));
     } else if own.kind == AppKind::Instance {
         problem.next = command!("sampan app undo").about(&own.namespace, &own.name);
     } else if ![Kind::Pod, Kind::Job].contains(&app.kind) {

@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::ArgMatches;
 use sampan_compose::commands::{
-    self, Choices, ContainerRow, ContainerState, DownOptions, ExecOptions, LogOptions, PullPolicy,
-    RunOptions, Session, StartOptions, UpOptions,
+    self, BuildOptions, Choices, ContainerRow, ContainerState, DownOptions, ExecOptions,
+    LogOptions, PullPolicy, RunOptions, Session, StartOptions, UpOptions,
 };
 use sampan_compose::convert;
 use sampan_compose::diagnostic::Diagnostic;
@@ -150,7 +150,7 @@ impl Invocation<'_> {
             Action::Config => self.config(),
             Action::List => self.connect("", None),
             Action::Convert if !self.flag("inspect-images") => self.convert_offline(),
-            Action::Up | Action::Run | Action::Pull | Action::Convert => {
+            Action::Up | Action::Run | Action::Pull | Action::Build | Action::Convert => {
                 let project = self.load()?.project;
                 self.connect(&project.name, Some(&project))
             }
@@ -205,7 +205,8 @@ impl Invocation<'_> {
         let loaded = load::load(&LoadOptions {
             services: self.services(),
             no_deps: self.flag("no-deps")
-                || (self.action == Action::Pull && !self.flag("include-deps")),
+                || ([Action::Pull, Action::Build].contains(&self.action)
+                    && !self.flag("include-deps")),
             ..self.files.clone()
         })?;
         print_warnings(&loaded.warnings);
@@ -337,6 +338,18 @@ impl Invocation<'_> {
                 );
                 print_warnings(&Vec::from_iter(failures.iter().map(Diagnostic::new)));
             }
+            Action::Build => {
+                let options = UpOptions {
+                    choices: self.choices()?,
+                    build: Some(BuildOptions {
+                        no_cache: self.flag("no-cache"),
+                        pull: self.flag("pull"),
+                    }),
+                    environment: self.files.environment.clone(),
+                    ..UpOptions::default()
+                };
+                return Ok(session.build(loaded()?, &options).await?);
+            }
             Action::Convert => {
                 self.print_plan(&session.convert(loaded()?, &self.choices()?).await?)?
             }
@@ -424,6 +437,7 @@ impl Invocation<'_> {
                 "never" => PullPolicy::Never,
                 _ => PullPolicy::Missing,
             }),
+            build: self.flag("build").then(BuildOptions::default),
             dry_run: self.flag("dry-run"),
             one_off: None,
             may_ask: crate::confirm::is_interactive() && !self.flag("yes"),

@@ -219,6 +219,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("compose exec", &["sudo sampan compose exec web sh", "sudo sampan compose exec -T db pg_dumpall -U postgres >dump.sql"]),
     ("compose run", &["sudo sampan compose run --rm web ./manage.py createsuperuser"]),
     ("compose pull", &["sudo sampan compose pull"]),
+    ("compose build", &["sudo sampan compose build --no-cache web"]),
     ("compose undo", &["sudo sampan compose undo"]),
     ("compose restore", &["sudo sampan compose restore --at 2d"]),
     ("compose config", &["sampan compose config --format json"]),

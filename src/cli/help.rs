@@ -14,6 +14,8 @@ pub(crate) const GROUPS: &[(&str, &[&str])] = &[
     ("Advanced", &["server", "agent", "scratch", "ctr", "crictl", "completion", "version"]),
 ];
 
+const BUILD_ADVICE: &str = "`sampan compose build` builds the images of a project, and `sampan image import` loads any other.";
+
 /// Replaces the flat list of commands with the groups.
 pub(crate) fn grouped(root: Command) -> Command {
     let mut list = String::new();
@@ -42,7 +44,7 @@ pub(crate) fn advice_for(word: &str) -> Option<String> {
         "ls" | "list" | "ps" | "stats" => "Run `sampan app list`.".to_owned(),
         "system" | "df" => "For disk use, run `sampan app list`, `sampan volume list` or `sampan image list`.".to_owned(),
         "images" => "Run `sampan image list`.".to_owned(),
-        "load" | "build" => "Build the image elsewhere, and load it with `sampan image import`.".to_owned(),
+        "load" | "build" => BUILD_ADVICE.to_owned(),
         "rm" => "Run `sampan compose down` in the app's directory, which keeps all volumes.".to_owned(),
         "cp" => "Run `sampan kubectl cp`.".to_owned(),
         "login" => "Nodes pull with the credentials in their registries.yaml, or with a Pod's imagePullSecrets.".to_owned(),
@@ -77,9 +79,7 @@ fn advice_below(parent: &str, word: &str) -> Option<&'static str> {
         ("image", "prune" | "rm" | "rmi" | "remove") => {
             "Nodes delete unused images when their disks fill. `sampan crictl rmi` deletes one now."
         }
-        ("image", "load" | "build") => {
-            "Build the image elsewhere, and load it with `sampan image import`."
-        }
+        ("image", "load" | "build") => BUILD_ADVICE,
         _ => return None,
     })
 }

@@ -22,7 +22,6 @@ const PROJECT_FLAGS: &[&str] = &[
     "env-file",
     "project-directory",
 ];
-const NO_BUILD: &str = "Sampan builds no images: build it elsewhere, load it with `sampan image import`, and name it in `image`";
 const NO_ATTACH: &str = "`up` returns once the services are ready; use `sampan compose logs -f`";
 const NO_SCALE: &str = "set `deploy.replicas` in the file, and run `sampan compose up`";
 
@@ -39,6 +38,7 @@ actions! {
         Exec = "exec",
         Run = "run",
         Pull = "pull",
+        Build = "build",
         Undo = "undo",
         Restore = "restore",
         Config = "config",
@@ -49,7 +49,8 @@ actions! {
 /// Compose's other commands, and what to do instead.
 #[rustfmt::skip]
 const MISSING_COMMANDS: &[(&[&str], &str, &str, &str)] = &[
-    (&["build", "push", "publish", "commit", "watch"], "Sampan builds no images: build it elsewhere, load it with", "sampan image import", ", and name it in `image`"),
+    (&["push", "publish", "commit"], "use Docker itself. For an image of `build`, the nodes need no registry: use", "sampan compose up --build", ""),
+    (&["watch"], "after each change, run", "sampan compose up --build", ""),
     (&["create", "unpause", "wait"], "use", "sampan compose up [SERVICE]", ""),
     (&["kill", "pause"], "use", "sampan compose stop [SERVICE]", ""),
     (&["rm"], "use", "sampan compose down [SERVICE]", ", which keeps all volumes"),
@@ -66,7 +67,7 @@ const MISSING_COMMANDS: &[(&[&str], &str, &str, &str)] = &[
 /// Compose's flags that need more of an answer than "unexpected argument".
 #[rustfmt::skip]
 const MISSING_FLAGS: &[(Action, &[&str], &str)] = &[
-    (Action::Up, &["build", "watch"], NO_BUILD),
+    (Action::Up, &["watch"], "after each change, run `sampan compose up --build`"),
     (Action::Up, &["abort-on-container-exit", "abort-on-container-failure", "attach", "attach-dependencies", "no-attach", "exit-code-from"], NO_ATTACH),
     (Action::Up, &["scale"], NO_SCALE),
     (Action::Up, &["no-start"], "use --dry-run to check the project, or `sampan compose pull`"),
@@ -77,7 +78,7 @@ const MISSING_FLAGS: &[(Action, &[&str], &str)] = &[
     (Action::Ps, &["filter", "status"], "filter the output of --format json"),
     (Action::Logs, &["until"], "use --timestamps, and filter the output"),
     (Action::Exec, &["detach", "privileged"], "a command runs in the foreground, with the privileges of its service"),
-    (Action::Run, &["build"], NO_BUILD),
+    (Action::Build, &["build-arg"], "set `build.args` in the file"),
     (Action::Run, &["detach", "name", "label", "publish", "service-ports", "use-aliases", "volume", "cap-add", "cap-drop"], "write that into a service of an override file, and start it with `sampan compose up SERVICE`"),
 ];
 
@@ -133,6 +134,7 @@ pub(crate) fn cli() -> Command {
             exec(),
             run(),
             pull(),
+            build(),
             undo(),
             restore(),
             config(),
@@ -160,6 +162,7 @@ fn up() -> Command {
             "force-recreate",
             "Restart the services even if nothing changed",
         ),
+        build_first(),
         remove_orphans(),
         flag("update-again", "Repeat an update that was undone"),
         option("pull", "POLICY")
@@ -187,7 +190,8 @@ fn up() -> Command {
         .conflicts_with("no-copy"),
     ])
     .args(docker_data())
-    .args(["no-build", "no-color", "quiet-pull"].map(without_effect))
+    .arg(without_effect("no-build").conflicts_with("build"))
+    .args(["no-color", "quiet-pull"].map(without_effect))
 }
 
 fn down() -> Command {
@@ -335,6 +339,7 @@ fn run() -> Command {
             "Accepted for Docker's sake: the container is always removed",
         ),
         flag("no-deps", "Do not start the services that it depends on"),
+        build_first(),
         option("entrypoint", "COMMAND").help("Replace the entrypoint"),
         no_tty(),
         env().help("Set a variable"),
@@ -369,6 +374,19 @@ fn pull() -> Command {
             "Succeed even if an image cannot be pulled",
         ),
         flag("quiet", "Print no progress").short('q'),
+        node(),
+    ])
+}
+
+fn build() -> Command {
+    subcommand(
+        Action::Build,
+        "Build the images with this machine's Docker, Podman or Buildah; the next up runs them",
+    )
+    .args([
+        services(),
+        flag("no-cache", "Run every step again"),
+        flag("pull", "Pull the base images again"),
         node(),
     ])
 }
@@ -509,6 +527,13 @@ fn docker_data() -> [Arg; 3] {
         ),
         yes(),
     ]
+}
+
+fn build_first() -> Arg {
+    flag(
+        "build",
+        "Build the images first, with this machine's Docker, Podman or Buildah",
+    )
 }
 
 fn remove_orphans() -> Arg {

@@ -6,6 +6,8 @@
 mod addresses;
 mod api;
 mod attach;
+mod builder;
+mod builds;
 mod changes;
 mod copy_back;
 mod data_files;
@@ -61,6 +63,7 @@ use self::error::Result;
 
 pub use sampan_kubelet::images::inspect::PullPolicy;
 
+pub use self::builds::BuildOptions;
 pub use self::down::DownOptions;
 pub use self::error::CommandError;
 pub use self::exec::ExecOptions;

@@ -2,6 +2,7 @@
 
 mod app;
 mod commands;
+mod day_two;
 mod docker;
 mod host;
 mod machines;

@@ -53,6 +53,9 @@ pub struct ImageDetails {
     pub id: String,
     /// The digest by which other nodes get this version from its repository. An import needs none.
     pub digest: Option<String>,
+    /// When it was built, in RFC 3339. Nodes before 0.8.0 do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<String>,
     pub shell: Vec<String>,
     pub volumes: Vec<String>,
     /// Such as `80/tcp`.
@@ -87,6 +90,7 @@ pub struct Healthcheck {
 /// An image's configuration blob. Builders write `null` for any field.
 #[derive(Deserialize)]
 pub struct ConfigBlob {
+    created: Option<String>,
     config: Option<StoredConfig>,
 }
 
@@ -129,6 +133,7 @@ impl ConfigBlob {
         ImageDetails {
             id: id.to_owned(),
             digest: None,
+            created: self.created,
             command: None,
             shell: config.shell.unwrap_or_default(),
             volumes: config.volumes.unwrap_or_default().into_keys().collect(),

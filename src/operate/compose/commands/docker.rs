@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinError;
 
 use self::locate::Daemon;
+use super::builder::{Builder, LocalImage};
 use super::record::resolved;
 use crate::model::{Project, StringMap};
 use crate::plan::ClaimSource;
@@ -392,6 +393,21 @@ impl DockerState {
 
     /// The ID of the image that has this name now.
     pub(super) fn image_id(&self, name: &str) -> Option<&str> {
+        Some(self.image(name)?.text("Id"))
+    }
+
+    /// The image that has this name now.
+    pub(super) fn local_image(&self, name: &str) -> Option<LocalImage> {
+        let image = self.image(name)?;
+        Some(LocalImage {
+            builder: Builder::Docker(self.socket.clone()?),
+            id: image.text("Id").to_owned(),
+            created: image["Created"].as_i64(),
+            has_digest: !image.list("RepoDigests").is_empty(),
+        })
+    }
+
+    fn image(&self, name: &str) -> Option<&Value> {
         let has_name = |image: &&Value| {
             let names = image
                 .list("RepoTags")
@@ -401,7 +417,7 @@ impl DockerState {
                 .filter_map(Value::as_str)
                 .any(|other| canonical(other) == canonical(name))
         };
-        Some(self.images.iter().find(has_name)?.text("Id"))
+        self.images.iter().find(has_name)
     }
 
     /// The digest by which Docker pulled an image from the repository of `name`.

@@ -9,17 +9,16 @@ use sampan_cri::import::reference::{canonical, repository};
 use sampan_kubelet::images::inspect::{ImageDetails, PullPolicy, PullResponse};
 
 use super::api::pod_spec;
+use super::builder::Builder;
+use super::builds::image_name;
 use super::docker::{DockerState, api};
 use super::error::{Cause, CommandError, Result};
 use super::facts::Survey;
 use super::images::{image_facts, policy_of, pulling_node};
 use super::storage::{lacks_data, writable_paths};
 use super::{Session, UpOptions, refuse, versions};
-use crate::model::Project;
+use crate::model::{BUILT, Project};
 use crate::plan::{ImageFacts, Plan};
-
-/// The pull policy of an image that Docker built. No flag overrides it: a registry may have a stranger's image of that name.
-pub(super) const BUILT: &str = "built";
 
 impl Session {
     /// Refuses to start a service on existing data while Docker cannot say which version wrote that.
@@ -79,6 +78,9 @@ impl Session {
         }
 
         for (name, id) in wanted_images(project, arriving, survey, options.pull)? {
+            if survey.taken_images.contains_key(name) {
+                continue;
+            }
             let node = pulling_node(survey)?;
             let cached = self.ready_image(node, name, PullPolicy::Never).await?;
             let import = cached.as_ref().filter(|image| image.digest.is_none());
@@ -144,17 +146,28 @@ impl Session {
             }
         }
 
+        let docker = Builder::Docker(docker.socket.clone().unwrap_or_default());
+        self.import_image(&docker, node, name, id).await
+    }
+
+    /// Copies the image with this ID from a builder's store into the cluster, unless it is there.
+    pub(super) async fn import_image(
+        &self,
+        builder: &Builder,
+        node: &str,
+        name: &str,
+        id: &str,
+    ) -> Result<ImageDetails> {
         // Under a digest, the import takes the tag's place neither for other projects nor for `pull`.
-        let digest = pinned.unwrap_or(id);
+        let (tag, digest) = name.split_once('@').unwrap_or((name, id));
         let import_name = canonical(&format!("{tag}@{digest}"));
         let failed = |cause| CommandError::DockerImage(name.to_owned(), cause);
         let mut image = self
             .ready_image(node, &import_name, PullPolicy::Never)
             .await?;
         if image.is_none() {
-            self.phase(format!("{name}: importing from Docker"));
-            let socket = docker.socket.as_deref().unwrap_or(Path::new(""));
-            self.import(socket, id, &import_name)
+            self.phase(format!("{name}: importing from {}", builder.title()));
+            self.import(builder, id, &import_name)
                 .await
                 .map_err(failed)?;
             image = self
@@ -163,10 +176,13 @@ impl Session {
         }
         let image =
             image.ok_or_else(|| failed(format!("node {node} cannot use the import").into()))?;
-        Ok(with_digest(image, digest))
+        Ok(ImageDetails {
+            digest: Some(digest.to_owned()),
+            ..image
+        })
     }
 
-    async fn ready_image(
+    pub(super) async fn ready_image(
         &self,
         node: &str,
         name: &str,
@@ -179,10 +195,10 @@ impl Session {
     }
 
     /// Does `docker save ID | sampan image import -`, with `name` for the image.
-    async fn import(&self, socket: &Path, id: &str, name: &str) -> Result<(), Cause> {
-        let socket = socket.to_owned();
+    async fn import(&self, builder: &Builder, id: &str, name: &str) -> Result<(), Cause> {
+        let builder = builder.clone();
         let id = id.to_owned();
-        let archive = tokio::task::spawn_blocking(move || api::export(&socket, &id)).await??;
+        let archive = tokio::task::spawn_blocking(move || builder.export(&id)).await??;
 
         let (reader, writer) = std::io::pipe()?;
         let name = name.to_owned();
@@ -298,7 +314,7 @@ fn is_same(image: &ImageDetails, id: &str) -> bool {
     image.id == id || image.digest.as_deref() == Some(id)
 }
 
-/// Gives a service that only has `build` the image that Docker built for it, if the project has that or now takes it.
+/// Gives a service that only has `build` the image that was built for it, if the project has that or now takes it.
 pub(super) fn with_built_images(project: &Project, survey: &Survey) -> Project {
     let recorded = versions::recorded(&survey.record);
     let mut project = project.clone();
@@ -306,14 +322,12 @@ pub(super) fn with_built_images(project: &Project, survey: &Survey) -> Project {
         if service.image.is_some() && service.pull_policy.as_deref() != Some("build") {
             continue;
         }
-        let name = service
-            .image
-            .clone()
-            .unwrap_or_else(|| format!("{}-{key}", project.name).to_lowercase());
+        let name = image_name(&project.name, key, service);
         let containers = survey.docker.containers_of(&project.name, key);
         let is_in_docker = containers
             .iter()
             .any(|container| !container.image_id.is_empty())
+            || survey.local_images.contains_key(&name)
             || (survey.is_moving() && survey.docker.image_id(&name).is_some());
         if recorded.contains_key(name.as_str()) || (survey.is_at_home() && is_in_docker) {
             service.image = Some(name);

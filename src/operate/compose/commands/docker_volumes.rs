@@ -12,6 +12,7 @@ use sampan_types::keys;
 use serde_json::Value;
 
 use super::api::{CLAIM, pod_spec};
+use super::builds::with_planned_builds;
 use super::docker::{DockerError, DockerState, DockerVolume};
 use super::docker_images::{arriving_services, with_built_images};
 use super::error::{CommandError, Result};
@@ -41,8 +42,12 @@ impl Session {
             )])?;
         }
 
-        // A file that is refused must not cost a download first.
-        let project = with_built_images(project, survey);
+        // A file that is refused must not cost a download or a build first.
+        survey.local_images = self.local_images(project, survey, options).await?;
+        let mut project = with_built_images(project, survey);
+        if options.build.is_some() {
+            project = with_planned_builds(&project);
+        }
         let mut plan = facts::plan(
             &project,
             &survey.options,
@@ -56,9 +61,13 @@ impl Session {
             changes::narrow(&mut plan, &project);
             survey.copies_again = self.ask_to_copy_again(&plan, survey, options).await?;
         }
-        survey.taken_images = self
+        survey.taken_images = self.build_images(&project, survey, options).await?;
+        let dockers = self
             .take_images(&project, &arriving, survey, options)
             .await?;
+        survey.taken_images.extend(dockers);
+        let newer = self.take_newer_builds(&project, survey, options).await?;
+        survey.taken_images.extend(newer);
         Ok(project)
     }
 

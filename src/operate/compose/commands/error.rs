@@ -4,6 +4,7 @@ use std::io;
 
 use sampan_message::{Title, command};
 
+use super::builder::BuildError;
 use super::docker::DockerError;
 use super::replicate::SizeError;
 use crate::diagnostic::Diagnostics;
@@ -97,6 +98,10 @@ pub enum CommandError {
         "cannot take {0} in the version that Docker has, and another might migrate the data; --pull always updates it"
     )]
     DockerImage(String, #[source] Cause),
+    #[error("nothing was changed")]
+    Build(#[from] BuildError),
+    #[error("cannot import the build of {0}")]
+    ImportBuild(String, #[source] Cause),
     #[error("cannot copy Docker's volume {0}")]
     Copy(String, #[source] Cause),
     #[error(

@@ -13,6 +13,7 @@ use sampan_types::keys;
 use serde_json::Value;
 
 use super::api::{CLAIM, has_pool_address, label, workload_of};
+use super::builder::LocalImage;
 use super::docker::DockerState;
 use super::docker_images::with_built_images;
 use super::error::{CommandError, Result};
@@ -40,11 +41,13 @@ pub(super) struct Survey {
     /// The Services of all namespaces.
     pub(super) services: Vec<Value>,
     pub(super) has_address_pool: bool,
-    /// Empty except in `up`, like the next two.
+    /// Empty except in `up`, like the next three.
     pub(super) docker: DockerState,
+    /// What this machine's builders have under the names of the project's images.
+    pub(super) local_images: BTreeMap<String, LocalImage>,
     /// Whether Docker's volumes and images replace the project's own.
     pub(super) copies_again: bool,
-    /// The images that are in the version that Docker has.
+    /// The images that are in the version that Docker or another builder has.
     pub(super) taken_images: BTreeMap<String, ImageFacts>,
 }
 

@@ -10,14 +10,14 @@ use sampan_kubelet::images::inspect::{
 use sampan_types::keys;
 
 use super::api::{is_schedulable, is_server};
-use super::docker_images::{BUILT, with_built_images};
+use super::docker_images::with_built_images;
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::image_changes::PulledImage;
 use super::updates::present_images;
 use super::{Choices, Session, versions};
 use crate::convert;
-use crate::model::Project;
+use crate::model::{BUILT, Project};
 use crate::plan::{ImageFacts, ImageHealthcheck};
 
 /// Failures in a row without any progress in between.
@@ -135,7 +135,7 @@ impl Session {
     }
 
     /// Keeps to the recorded digest, unless the registry was asked for the tag or a new import has taken its name.
-    async fn resolve_image(
+    pub(super) async fn resolve_image(
         &self,
         node: &str,
         name: &str,
@@ -191,7 +191,7 @@ impl Session {
 
     /// Gives a pulled image the `recorded` digest if that stands for the same ID. A registry renews an index whenever another
     /// architecture is added, which is no update.
-    async fn keep_equal_version(
+    pub(super) async fn keep_equal_version(
         &self,
         node: &str,
         name: &str,

@@ -16,8 +16,8 @@ use super::image_changes::new_images;
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
 use super::{
-    Choices, PullPolicy, Session, files, hidden_files, originals, record, refuse, run,
-    start_record, user,
+    BuildOptions, Choices, PullPolicy, Session, files, hidden_files, originals, record, refuse,
+    run, start_record, user,
 };
 use crate::model::{Project, StringMap};
 use crate::plan::{ClaimSource, Facts, Plan, Workload};
@@ -35,6 +35,8 @@ pub struct UpOptions {
     pub force_recreate: bool,
     pub remove_orphans: bool,
     pub pull: Option<PullPolicy>,
+    /// `None` unless the images are built first.
+    pub build: Option<BuildOptions>,
     pub dry_run: bool,
     /// Whether a question reaches the user: there is a terminal, and no `--yes`.
     pub may_ask: bool,

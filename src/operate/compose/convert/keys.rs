@@ -4,6 +4,7 @@
 
 use self::Verdict::{Refuse, Warn};
 use super::context::{Context, NamedService};
+use crate::model::BUILT;
 
 #[derive(Clone, Copy)]
 enum Verdict {
@@ -17,7 +18,7 @@ const KEYS: &[(Verdict, &str, &str, &str)] = &[
     (Warn, "", "version", "it is obsolete"),
     (Refuse, "", "models", "it needs Docker's model runner"),
 
-    (Warn, "services.*.", "build", "images are not built, so `image` is used as it is"),
+    (Warn, "services.*.", "build", "the builder does not get it"),
     (Warn, "services.*.", "attach develop", "it concerns only Docker's own command"),
     (Warn, "services.*.", "annotations", "they are not passed to the runtime"),
     (Warn, "services.*.", "logging", "the node stores and rotates all logs"),
@@ -93,7 +94,12 @@ fn check_service(service: NamedService) {
         let advice = service.how_to_leave_out();
         service.refuse(
             &["build"],
-            format!("not supported: build it first, and name it under `image`. {advice}"),
+            format!("the image is not built yet: `up --build` builds it. {advice}"),
+        );
+    } else if service.build.is_some() && service.pull_policy.as_deref() != Some(BUILT) {
+        service.warn(
+            &["build"],
+            "only `build` and `up --build` run it, so `image` is used as it is",
         );
     }
 

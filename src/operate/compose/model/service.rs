@@ -9,12 +9,16 @@ use serde::Deserialize;
 
 use super::StringMap;
 
+/// The pull policy of a local build. No flag overrides it: a registry may have a stranger's image of that name.
+pub(crate) const BUILT: &str = "built";
+
 /// A service, with `extends`, `env_file` and `label_file` resolved.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// Absent only beside `build` or `provider`, which are unmodelled.
+    /// Absent only beside `build`, or `provider`, which is unmodelled.
     pub image: Option<String>,
+    pub build: Option<Build>,
     pub pull_policy: Option<String>,
     pub profiles: Vec<String>,
     pub container_name: Option<String>,
@@ -85,6 +89,24 @@ pub struct Service {
     pub devices: Vec<Device>,
     pub secrets: Vec<FileMount>,
     pub configs: Vec<FileMount>,
+}
+
+/// How a service's image is built.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct Build {
+    /// An absolute path, or a URL.
+    pub context: String,
+    /// Relative to the context.
+    pub dockerfile: Option<String>,
+    pub dockerfile_inline: Option<String>,
+    pub args: StringMap,
+    pub labels: StringMap,
+    pub additional_contexts: StringMap,
+    pub target: Option<String>,
+    pub network: Option<String>,
+    pub no_cache: bool,
+    pub pull: bool,
 }
 
 /// An entry of `depends_on`.

@@ -16,6 +16,7 @@ use url::{Origin, Url};
 
 use super::login::{self, Authentication};
 use super::proxy::Proxies;
+use super::rate_limits::short_wait;
 use super::{FailureKind, RateLimits};
 use crate::runtime::registries::access::RegistryHost;
 
@@ -227,8 +228,33 @@ impl<'a> Repository<'a> {
         Ok(format!("Bearer {token}"))
     }
 
-    /// Sends one request, unless the host's rate limit forbids it.
+    /// Sends a request, unless the host's rate limit forbids it, and repeats it after a short 429.
     async fn send(
+        &mut self,
+        method: Method,
+        url: &Url,
+        authorization: Option<String>,
+        form: Option<String>,
+    ) -> Result<Response<Bytes>, RegistryError> {
+        let mut repeats = 0;
+        loop {
+            let sent = self.send_once(method.clone(), url, authorization.clone(), form.clone());
+            let response = sent.await?;
+            if response.status() != StatusCode::TOO_MANY_REQUESTS {
+                return Ok(response);
+            }
+            let retry_after = header_of(&response, header::RETRY_AFTER).unwrap_or_default();
+            let now = SystemTime::now();
+            let Some(wait) = short_wait(retry_after, repeats, now) else {
+                let delay = self.rate_limits.record(&self.host.host, retry_after, now);
+                return Err(RegistryError::RateLimited(delay));
+            };
+            tokio::time::sleep(wait).await;
+            repeats += 1;
+        }
+    }
+
+    async fn send_once(
         &mut self,
         method: Method,
         url: &Url,
@@ -258,10 +284,7 @@ impl<'a> Repository<'a> {
         let (head, body) = response.map_err(RegistryError::unreachable)?.into_parts();
         let response = Response::from_parts(head, Bytes::new());
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
-            let retry_after = header_of(&response, header::RETRY_AFTER).unwrap_or_default();
-            let now = SystemTime::now();
-            let delay = self.rate_limits.record(&self.host.host, retry_after, now);
-            return Err(RegistryError::RateLimited(delay));
+            return Ok(response);
         }
 
         let body = Limited::new(body, MAX_BODY_BYTES)

@@ -10,6 +10,28 @@ use tokio::time::Instant;
 const DEFAULT_DELAY: Duration = Duration::from_secs(15 * 60);
 const MAX_DELAY: Duration = Duration::from_secs(24 * 3600);
 
+/// A longer wait is not spent inside a lookup.
+const MAX_SHORT_WAIT: Duration = Duration::from_secs(3);
+/// Before the repetition of a request that was refused without a `Retry-After`.
+const DEFAULT_SHORT_WAIT: Duration = Duration::from_millis(500);
+/// How often one request is repeated.
+const MAX_REPEATS: u32 = 3;
+
+/// How long to wait before repeating a refused request, or `None` if the host is to be left alone.
+///
+/// Some registries refuse single requests for under a millisecond, and say so only in the body, which a HEAD request lacks.
+pub(super) fn short_wait(retry_after: &str, repeats: u32, now: SystemTime) -> Option<Duration> {
+    let wait = requested_delay(retry_after, now).unwrap_or(DEFAULT_SHORT_WAIT * (repeats + 1));
+    (repeats < MAX_REPEATS && wait <= MAX_SHORT_WAIT).then_some(wait)
+}
+
+/// `Retry-After` has seconds or a date.
+fn requested_delay(retry_after: &str, now: SystemTime) -> Option<Duration> {
+    let seconds = retry_after.trim().parse().ok().map(Duration::from_secs);
+    let date = httpdate::parse_http_date(retry_after).ok();
+    seconds.or(date.and_then(|date| date.duration_since(now).ok()))
+}
+
 /// When each host may be asked again.
 #[derive(Default)]
 pub(in crate::images) struct RateLimits(Mutex<HashMap<String, Instant>>);
@@ -22,11 +44,9 @@ impl RateLimits {
         limits.get(host).map(|end| *end - now)
     }
 
-    /// Returns the delay. `Retry-After` has seconds or a date.
+    /// Returns the delay.
     pub(super) fn record(&self, host: &str, retry_after: &str, now: SystemTime) -> Duration {
-        let seconds = retry_after.trim().parse().ok().map(Duration::from_secs);
-        let date = httpdate::parse_http_date(retry_after).ok();
-        let delay = seconds.or(date.and_then(|date| date.duration_since(now).ok()));
+        let delay = requested_delay(retry_after, now);
         let delay = delay.unwrap_or(DEFAULT_DELAY).min(MAX_DELAY);
         self.0
             .lock()
@@ -38,6 +58,20 @@ impl RateLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_or_unstated_wait_is_waited_out_three_times() {
+        for (header, repeats, millis) in [
+            ("", 0, Some(500)),
+            ("0.7ms", 2, Some(1500)),
+            ("2", 0, Some(2000)),
+            ("", 3, None),
+            ("30", 0, None),
+        ] {
+            let wait = short_wait(header, repeats, SystemTime::UNIX_EPOCH);
+            assert_eq!(wait, millis.map(Duration::from_millis), "{header}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_host_rests_for_as_long_as_it_asks_within_limits() {

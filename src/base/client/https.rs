@@ -231,7 +231,25 @@ impl HttpsTransport {
         let (response, _) = self.open_in(&session, &call, None).await?;
         match response.status() {
             StatusCode::OK => Ok(gzip::counted(response)),
-            status => Err(Error::Api(status_of(status, &collect(response).await?))),
+            status => Err(Error::Api(status_of(status, &first_bytes(response).await?))),
+        }
+    }
+
+    /// Like [`Self::get_path`], but reads only the start of the body, which a Pod may send. The caller limits the time.
+    pub async fn get_start(&self, path: &str) -> Result<Bytes, Error> {
+        let call = Call {
+            method: Method::GET,
+            path: path.to_owned(),
+            content_type: "application/json",
+            body: Bytes::new(),
+        };
+        let (response, _) = self.open(call).await?;
+        let status = response.status();
+        let body = first_bytes(response).await?;
+        if status.is_success() {
+            Ok(body)
+        } else {
+            Err(Error::Api(status_of(status, &body)))
         }
     }
 
@@ -465,6 +483,13 @@ async fn collect(response: http::Response<Incoming>) -> Result<Bytes, Error> {
     let body = gzip::decoded(response).collect().await;
     body.map(http_body_util::Collected::to_bytes)
         .map_err(|error| Error::Unreachable(error.to_string()))
+}
+
+/// Enough of a body for a Status or an error page.
+async fn first_bytes(response: http::Response<Incoming>) -> Result<Bytes, Error> {
+    const MAX_BYTES: usize = 64 * 1024;
+    let body = gzip::first_bytes(response, MAX_BYTES).await;
+    body.map_err(|error| Error::Unreachable(error.to_string()))
 }
 
 /// The Status in a response, or one derived from its code.

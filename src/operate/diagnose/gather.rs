@@ -340,7 +340,11 @@ impl Source {
             true => self.timeout,
             false => self.timeout.saturating_mul(LIST_FACTOR),
         };
-        let response = timeout(limit, transport.get_path(path)).await;
+        let response = if matches!(query, Query::Port { .. } | Query::PodRoot { .. }) {
+            timeout(limit, transport.get_start(path)).await
+        } else {
+            timeout(limit, transport.get_path(path)).await
+        };
         match response.map_err(|_| Failure::Timeout(limit))? {
             Ok(body) if query.is_json() => serde_json::from_slice(&body).map_err(|error| {
                 Failure::Unreachable(format!("the response is not JSON: {error}"))

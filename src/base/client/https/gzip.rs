@@ -1,6 +1,6 @@
 //! Compresses responses, and decompresses them as they arrive.
 
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -43,6 +43,36 @@ pub(super) fn decoded(response: Response<Incoming>) -> Body {
     stream_body(chunks.map(move |chunk| Ok::<_, BoxError>(decode(&mut decoder, &chunk?)?)))
 }
 
+/// The start of a body that a Pod may have sent, without its content encoding: at most `limit` bytes, and what could be decoded.
+pub(super) async fn first_bytes(
+    response: Response<Incoming>,
+    limit: usize,
+) -> Result<Bytes, BoxError> {
+    let encoding = response.headers().get(header::CONTENT_ENCODING);
+    let is_compressed = encoding.is_some_and(|encoding| encoding == "gzip");
+    let mut chunks = counted(response).into_data_stream();
+    let mut bytes = Vec::new();
+    while bytes.len() < limit
+        && let Some(chunk) = chunks.next().await
+    {
+        bytes.extend_from_slice(&chunk?);
+    }
+    bytes.truncate(limit);
+    Ok(if is_compressed {
+        decode_start(&bytes, limit).into()
+    } else {
+        bytes.into()
+    })
+}
+
+fn decode_start(compressed: &[u8], limit: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let decoder = flate2::read::MultiGzDecoder::new(compressed);
+    // The input may be cut off, and its start is all that is wanted.
+    let _ = decoder.take(limit as u64).read_to_end(&mut bytes);
+    bytes
+}
+
 fn decode(decoder: &mut MultiGzDecoder<Vec<u8>>, chunk: &[u8]) -> io::Result<Bytes> {
     decoder.write_all(chunk)?;
     decoder.flush()?;
@@ -53,6 +83,13 @@ fn decode(decoder: &mut MultiGzDecoder<Vec<u8>>, chunk: &[u8]) -> io::Result<Byt
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn only_the_start_of_a_large_body_is_decoded() {
+        let member = compress(&vec![b'a'; 1 << 20]).unwrap();
+        assert_eq!(decode_start(&member, 3), b"aaa");
+        assert_eq!(decode_start(&member[..member.len() / 2], 3), b"aaa");
+    }
 
     #[test]
     fn a_member_is_complete_as_soon_as_its_last_byte_has_arrived() {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::ArgMatches;
+use rustix::fs::FileType;
 use sampan_compose::commands::{
     self, BuildOptions, Choices, ContainerRow, ContainerState, DownOptions, ExecOptions,
     LogOptions, PullPolicy, RunOptions, Session, StartOptions, UpOptions,
@@ -306,8 +307,9 @@ impl Invocation<'_> {
             Action::Logs => session.logs(project, &log_options(self.arguments)).await?,
             Action::Exec => {
                 let mut arguments = cluster_access::kubectl_flags(self.arguments)?;
+                let kubectl = tools::KUBECTL.without_defaults(&arguments)?;
                 let exec = session
-                    .exec_arguments(project, &self.exec_options())
+                    .exec_arguments(project, &self.exec_options(), kubectl)
                     .await?;
                 arguments.extend(exec.into_iter().map(OsString::from));
                 tools::KUBECTL.run_without_defaults(&arguments)?;
@@ -507,6 +509,10 @@ impl Invocation<'_> {
             has_terminal: !self.flag("no-tty")
                 && io::stdin().is_terminal()
                 && io::stdout().is_terminal(),
+            // Terminals and /dev/null are character devices.
+            has_input: rustix::fs::fstat(io::stdin()).is_ok_and(|input| {
+                FileType::from_raw_mode(input.st_mode) != FileType::CharacterDevice
+            }),
         }
     }
 

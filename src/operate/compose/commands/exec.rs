@@ -3,11 +3,15 @@
 //! Kubernetes cannot set the user, directory or environment of a command, so programs of the image do that. The user's
 //! text reaches their scripts only as arguments.
 
+use std::process::{Command, Stdio};
+
 use super::error::{CommandError, Result};
 use super::{ContainerState, Session};
 use crate::model::Project;
 
 const IN_DIRECTORY: &str = r#"cd -- "$1" || exit 126; shift; exec "$@""#;
+/// containerd closes a command's input when its output closes, as with `cat >FILE`. This shell keeps that open until the end.
+const KEEP_OUTPUT_OPEN: &str = r#"(exec "$@"); exit $?"#;
 const AS_USER: &str = r#"user=$1 found=; shift
 case $user in "$(id -u)" | "$(id -un 2>/dev/null)" | "$(id -u):$(id -g)") exec "$@" ;; esac
 [ "$(id -u)" = 0 ] || { echo "--user needs a service that runs as root" >&2; exit 126; }
@@ -32,14 +36,17 @@ pub struct ExecOptions {
     pub directory: Option<String>,
     pub user: Option<String>,
     pub has_terminal: bool,
+    /// Whether its input comes from a file or a pipe.
+    pub has_input: bool,
 }
 
 impl Session {
-    /// The arguments with which kubectl runs the command.
+    /// The arguments with which kubectl runs the command. `kubectl` has the flags that lead it to the cluster.
     pub async fn exec_arguments(
         &self,
         project: Option<&Project>,
         options: &ExecOptions,
+        mut kubectl: Command,
     ) -> Result<Vec<String>> {
         let ExecOptions { service, index, .. } = options;
         let mut rows = self.ps(project, std::slice::from_ref(service)).await?;
@@ -50,22 +57,20 @@ impl Session {
         let row = rows.get(index.saturating_sub(1) as usize);
         let row = row.ok_or(CommandError::NoSuchReplica(*index))?;
 
+        let target = ["-n", &self.namespace, &row.name, "-c", &row.container, "--"];
         let streams = if options.has_terminal { "-it" } else { "-i" };
-        let kubectl = [
-            "exec",
-            streams,
-            "-n",
-            &self.namespace,
-            &row.name,
-            "-c",
-            &row.container,
-            "--",
-        ];
-        Ok(kubectl
-            .into_iter()
-            .chain(wrapped(options))
-            .map(str::to_owned)
-            .collect())
+        let mut words = [&["exec", streams][..], &target].concat();
+        if options.has_input {
+            kubectl.arg("exec").args(target).args(["sh", "-c", ":"]);
+            let probe = kubectl.stdin(Stdio::null()).output();
+            if probe.is_ok_and(|probe| probe.status.success()) {
+                words.extend(["sh", "-c", KEEP_OUTPUT_OPEN, "sh"]);
+            } else {
+                self.warn("without `sh` in the image, a command that closes its output loses the rest of its input");
+            }
+        }
+        words.extend(wrapped(options));
+        Ok(words.into_iter().map(str::to_owned).collect())
     }
 }
 
@@ -104,7 +109,7 @@ mod tests {
             directory: Some("/usr".to_owned()),
             ..ExecOptions::default()
         };
-        let words = wrapped(&options);
+        let words = [vec!["sh", "-c", KEEP_OUTPUT_OPEN, "sh"], wrapped(&options)].concat();
         let output = std::process::Command::new(words[0])
             .args(&words[1..])
             .output()

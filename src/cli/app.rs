@@ -13,10 +13,11 @@ use sampan_client::Client;
 use sampan_compose::commands::{ClusterAccess, Session, StartOptions};
 use sampan_message::{Title, command};
 use sampan_types::app::AppKind;
+use sampan_types::project_start::project_flags;
 use sampan_volumes_backup_commands::{
     self as data, Admin, AppContents, MoveRequest, RestoreRequest,
 };
-use sampan_types::project_start::project_flags;
+use sampan_volumes_backup_core::plan::apps::LookupError;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_node::relative_path;
 use sampan_volumes_backup_repository::restic::Restic;
@@ -246,7 +247,22 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             return Ok(());
         }
 
-        let app = AppContents::find(apps, text(NAME))?;
+        let app = match AppContents::find(apps, text(NAME)) {
+            Err(LookupError::Unknown(name)) if !text(NAMESPACE).is_empty() => {
+                let elsewhere = AppContents::find(admin.cluster.apps("").await?, &name)?;
+                let lines = if action == Action::Logs {
+                    ", and --tail the number of lines"
+                } else {
+                    ""
+                };
+                anyhow::bail!(
+                    "namespace {} has no such app, but namespace {} has: -n names a namespace{lines}",
+                    text(NAMESPACE),
+                    elsewhere.app.namespace
+                );
+            }
+            found => found?,
+        };
         Title::set_home(&app.app.namespace);
         // A project's services start in their order, and `up` has to know of an undo.
         let is_for_compose = app.app.kind == AppKind::ComposeProject
@@ -268,7 +284,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         let project = is_for_compose.then(|| Session::for_app(access, &app, terminal.clone()));
         if app.app.kind == AppKind::ComposeProject {
-            let namespace: Namespace = operator.client().get(None, &app.app.namespace).await?;
+            let namespace: Namespace = admin.cluster.client.get(None, &app.app.namespace).await?;
             style::set_project(project_flags(&json!(namespace), &app.title));
         }
         invocation.project = project.as_ref();

@@ -446,7 +446,12 @@ fn subcommand(action: Action, about: &'static str) -> Command {
     {
         for name in *names {
             let refusal = UnknownArgumentValueParser::suggest(*advice);
-            let is_short = action == Action::Run && ["detach", "publish", "volume"].contains(name);
+            let is_short = match *name {
+                "detach" | "publish" | "volume" => action == Action::Run,
+                "file" => action != Action::Logs,
+                "project-name" => action != Action::Run,
+                _ => false,
+            };
             let short = name.chars().next().filter(|_| is_short);
             command = command.arg(
                 flag(name, advice)
@@ -598,6 +603,14 @@ mod tests {
             ["db", "psql", "-u", "x", "-T"]
         );
         assert_eq!(crate::compose::texts(arguments, "user"), ["me"]);
+    }
+
+    #[test]
+    fn a_short_flag_of_the_project_after_the_command_gets_advice() {
+        for line in ["compose up -f a.yaml", "compose logs -p shop"] {
+            let error = cli().try_get_matches_from(line.split(' ')).unwrap_err();
+            assert!(error.to_string().contains("put it right after"), "{error}");
+        }
     }
 
     #[test]

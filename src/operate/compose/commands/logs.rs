@@ -106,6 +106,18 @@ impl Session {
     /// Prints to standard output, until that is closed at the latest.
     pub async fn logs(&self, project: Option<&Project>, options: &LogOptions) -> Result<()> {
         let rows = self.ps(project, &options.services).await?;
+        let has_none = |service: &&String| {
+            rows.iter()
+                .all(|row| row.service != **service || row.id.is_empty())
+        };
+        for service in options.services.iter().filter(has_none) {
+            self.warn(&format!(
+                "service {service} has no container, and so no log: `stop` and `down` discard it"
+            ));
+        }
+        if rows.is_empty() && options.services.is_empty() {
+            self.warn("the project has no container, and so no log: `stop` and `down` discard it");
+        }
         self.print_logs(&rows, Selection::Project(project), options)
             .await
     }

@@ -15,6 +15,7 @@ use super::facts::{self, Survey};
 use super::image_changes::new_images;
 use super::replicate::{self, Conversion};
 use super::storage::{self, VolumeCopy};
+use super::updates::{former_servers, present_images};
 use super::{
     BuildOptions, Choices, PullPolicy, Session, files, hidden_files, originals, record, refuse,
     run, start_record, user,
@@ -129,6 +130,9 @@ impl Session {
             &live,
             options.one_off.is_some(),
         );
+        for warning in former_servers(project, &plan, &present_images(&survey.record, &live)) {
+            self.warn(&warning);
+        }
         if !options.update_again {
             self.skip_undone(&mut plan, &survey.record, &live);
         }

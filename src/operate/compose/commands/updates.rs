@@ -60,6 +60,35 @@ pub(super) fn present_images(record: &Value, live: &[Value]) -> Images {
     images
 }
 
+/// Warnings for the services that last ran as servers, and now become Jobs only by a guess.
+pub(super) fn former_servers(project: &Project, plan: &Plan, present: &Images) -> Vec<String> {
+    let was_server = |name: &str| {
+        let mut workloads = present.keys().filter_map(|key| key.rsplit_once('/'));
+        workloads.any(|(workload, _)| {
+            workload
+                .split_once('/')
+                .is_some_and(|(kind, own)| kind != "Job" && own == name)
+        })
+    };
+    let is_guess = |planned: &Workload| {
+        let mut services = planned
+            .containers
+            .iter()
+            .filter_map(|own| project.services.get(&own.service));
+        services.all(|service| service.restart.is_none() && service.deploy.restart_policy.is_none())
+    };
+    let jobs = plan
+        .workloads
+        .iter()
+        .filter(|planned| planned.object["kind"] == "Job");
+    jobs.filter(|planned| was_server(&planned.name) && is_guess(planned))
+        .map(|planned| format!(
+            "service {} was kept running until now, and becomes a task that may stay down once it exits; `restart: always` keeps it running",
+            planned.name
+        ))
+        .collect()
+}
+
 pub(super) fn image_lines(images: &Images) -> String {
     let lines = images
         .iter()
@@ -480,6 +509,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_server_that_becomes_a_job_by_a_guess_is_named() {
+        for (kind, restart, count) in [
+            ("Deployment", "", 1),
+            ("Job", "", 0),
+            ("Deployment", "restart: 'no'", 0),
+        ] {
+            let (project, plan) = crate::commands::testing::planned(&format!(
+                "services: {{web: {{image: a, restart: always, depends_on: [worker]}}, worker: {{image: a, command: work, {restart}}}}}"
+            ));
+            let present =
+                Images::from([(format!("{kind}/worker/worker"), ContainerImage::named("a"))]);
+            assert_eq!(
+                former_servers(&project, &plan, &present).len(),
+                count,
+                "{kind} {restart}"
+            );
+        }
+    }
 
     #[test]
     fn a_further_undo_still_skips_what_was_undone() {

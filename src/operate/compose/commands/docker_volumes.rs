@@ -19,7 +19,7 @@ use super::error::{CommandError, Result};
 use super::facts::{self, Survey};
 use super::record::resolved;
 use super::storage::{VolumeCopy, is_external, is_interrupted, lacks_data, walk, writable_paths};
-use super::{Session, UpOptions, changes, refuse};
+use super::{Session, UpOptions, changes, refuse, run};
 use crate::model::Project;
 use crate::plan::{Claim, ClaimSource, Plan};
 
@@ -60,6 +60,12 @@ impl Session {
             refuse(mixed_data(&project.name, &plan, survey).await?.as_slice())?;
             changes::narrow(&mut plan, &project);
             survey.copies_again = self.ask_to_copy_again(&plan, survey, options).await?;
+        }
+        if survey.record.is_null() && survey.docker.errors.is_empty() {
+            // Docker may still run the project. The images' own volumes are checked once the images are there.
+            changes::narrow(&mut plan, &project);
+            run::set_apart(&mut plan, options.one_off.as_deref());
+            copies(&project.name, &plan, survey, options)?;
         }
         survey.taken_images = self.build_images(&project, survey, options).await?;
         let dockers = self

@@ -53,7 +53,8 @@ pub(crate) struct InvalidPattern(String);
 /// Adds a path inside the volume to the patterns of this copy of its object, unless no pattern can name it.
 pub(crate) fn add(volume: &mut Volume, path: &Path) {
     let relative = path.strip_prefix(&volume.path).ok().and_then(Path::to_str);
-    if let Some(relative) = relative.filter(|text| !text.contains([',', '\n', '*', '?', '['])) {
+    if let Some(relative) = relative.filter(|text| !text.contains([',', '\n', '\r', '*', '?', '[']))
+    {
         let annotations = volume.object.metadata.annotations.get_or_insert_default();
         let patterns = annotations.entry(BACKUP_EXCLUDE.to_owned()).or_default();
         patterns.push_str(",/");
@@ -154,7 +155,7 @@ impl Excludes {
             paths: Vec::new(),
         };
         for pattern in text
-            .split([',', '\n'])
+            .split([',', '\n', '\r'])
             .map(str::trim)
             .filter(|one| !one.is_empty())
         {
@@ -258,7 +259,7 @@ mod tests {
 
     #[test]
     fn a_name_matches_anywhere_and_a_path_from_the_root() {
-        let excludes = Excludes::parse("*.tmp, cache/\r\n/top,users/*/t*m*s,").unwrap();
+        let excludes = Excludes::parse("*.tmp, cache/\r\n/top\rusers/*/t*m*s,").unwrap();
         for path in [
             "a/b.tmp",
             "a/cache/b",

@@ -148,6 +148,12 @@ pub(super) fn compare(recorded: &ProjectFiles) -> io::Result<FileReport> {
     })
 }
 
+/// The bytes that a path takes in the record's index, where a control character takes six.
+fn stored_length(path: &Path) -> Result<usize, Omission> {
+    let text = serde_json::to_string(path).map_err(|_| Omission::InvalidName)?;
+    Ok(text.len())
+}
+
 #[derive(Clone)]
 struct Reader<'a> {
     directory: &'a Path,
@@ -164,7 +170,7 @@ impl Reader<'_> {
             .strip_prefix(self.directory)
             .map_err(|_| Omission::Outside)?;
         // The list of sources is a part of the record too.
-        self.charge(source.as_os_str().len())?;
+        self.charge(stored_length(source)?)?;
         if self.add_path(relative)? {
             return Ok(());
         }
@@ -220,7 +226,7 @@ impl Reader<'_> {
         if self.entries.len() == MAX_ENTRIES {
             return Err(Omission::TooLarge);
         }
-        self.charge(path.to_str().ok_or(Omission::InvalidName)?.len())?;
+        self.charge(stored_length(path)?)?;
 
         let metadata = &entry.metadata;
         let mut content = Vec::new();

@@ -112,6 +112,19 @@ fn files_wait_for_their_disk_and_for_the_volume_that_holds_them() {
 }
 
 #[test]
+fn names_count_as_the_index_stores_them() {
+    let (_scratch, directory) = project();
+    let odd = directory.join("odd").join("\x01".repeat(250));
+    fs::create_dir_all(&odd).unwrap();
+    for number in 0..480 {
+        fs::write(odd.join(format!("{number}{}", "\x01".repeat(250))), "").unwrap();
+    }
+    let reading = record(&directory, &["odd", "conf"]);
+    assert_eq!(reading.files.omitted, [directory.join("odd")]);
+    assert_eq!(reading.files.sources, [directory.join("conf")]);
+}
+
+#[test]
 fn what_does_not_fit_is_named_and_leaves_room_for_the_rest() {
     let (scratch, directory) = project();
     fs::write(directory.join("large"), vec![0; MAX_BYTES]).unwrap();

@@ -8,6 +8,36 @@ use sampan_diagnose::kind::check_name;
 use sampan_diagnose::web::USUAL_PORTS;
 use serde_json::Value;
 
+/// The container ports of well-known web apps. They get a link, but no request: another program may have the port.
+#[rustfmt::skip]
+const APP_PORTS: &[i64] = &[
+    81,    // Nginx Proxy Manager
+    1880,  // Node-RED
+    2283,  // Immich
+    2342,  // PhotoPrism
+    2368,  // Ghost
+    3001,  // Uptime Kuma
+    4533,  // Navidrome
+    5055,  // Jellyseerr
+    5230,  // Memos
+    5678,  // n8n
+    6767,  // Bazarr
+    7878,  // Radarr
+    8083,  // Calibre-Web
+    8096,  // Jellyfin
+    8112,  // Deluge
+    8123,  // Home Assistant
+    8181,  // Tautulli
+    8384,  // Syncthing
+    8686,  // Lidarr
+    8989,  // Sonarr
+    9090,  // Prometheus
+    9091,  // Transmission
+    9696,  // Prowlarr
+    19999, // Netdata
+    32400, // Plex
+];
+
 #[derive(Debug, PartialEq, Eq)]
 pub struct Link<'a> {
     pub namespace: &'a str,
@@ -73,7 +103,7 @@ fn scheme(name: &str, number: i64) -> Option<&'static str> {
     match (name, number) {
         ("https", _) | (_, 443) => Some("https"),
         ("http" | "web", _) => Some("http"),
-        _ => USUAL_PORTS.contains(&number).then_some("http"),
+        _ => (USUAL_PORTS.contains(&number) || APP_PORTS.contains(&number)).then_some("http"),
     }
 }
 
@@ -173,6 +203,7 @@ mod tests {
         };
         assert_eq!(link("http", 8096).as_deref(), Some("http://10.0.0.9:8096/"));
         assert_eq!(link("", 3000).as_deref(), Some("http://10.0.0.9:3000/"));
+        assert_eq!(link("", 2283).as_deref(), Some("http://10.0.0.9:2283/"));
         assert_eq!(link("mqtt", 1883), None);
     }
 

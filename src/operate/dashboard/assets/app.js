@@ -118,6 +118,7 @@ function drawProblems() {
       problem.affects.length > MAX_AFFECTED && span("muted", `and ${problem.affects.length - MAX_AFFECTED} more`)),
     command(problem.next));
   $("trouble").hidden = !problems.length && !unchecked.length;
+  $("trouble-title").textContent = problems.length ? "Problems" : "No problems found";
   draw("problems", [problems, problems.map(lasted), chosen()], () => limited(problems, item));
   $("gaps").hidden = !unchecked.length;
   draw("unchecked", unchecked, () => limited(unchecked, (text) => element("li", {}, muted(text))));
@@ -214,7 +215,7 @@ function describeUsage({ memory, disk, backup }) {
   return {
     memory: memory && size(memory),
     backup: backup && backupState(backup),
-    disk: disk?.used == null ? disk?.capacity && ["", size(disk.capacity), "claimed"] : ["", size(disk.used), disk.capacity ? `of ${size(disk.capacity)}` : "of data"],
+    disk: disk?.used == null ? disk?.capacity && ["", size(disk.capacity), "claimed"] : ["", size(disk.used), disk.capacity ? `of ${size(disk.capacity)}` : "used"],
   };
 }
 
@@ -273,12 +274,17 @@ function byApp(workloads) {
 /** Without a health check or an answer, it is only known that the containers run. */
 const stateName = ({ state, hasEvidence }) => (state === "up" && !hasEvidence ? "running" : state);
 
+const STATE_HINTS = {
+  up: "Its health check passes, or its web port responds.",
+  running: "Its containers run. No health check or web port shows whether it works.",
+};
+
 /** The row of an app or a service. `heading` is what a click on the row activates, and `note` follows the links. */
 function row(item, className, heading, note) {
   const { links, state, restarts, problem, update } = item;
   const link = (url) => element("a", { class: "open", href: url, target: "_blank", rel: "noreferrer" }, url.replace(/^https?:\/\/|\/$/g, ""));
   return element("li", { class: `${APP_STATES[state]} ${className}`.trim() },
-    span("pill", stateName(item)), heading,
+    element("span", { class: "pill", title: STATE_HINTS[stateName(item)] }, stateName(item)), heading,
     element("div", { class: "about" }, links.map(link), note,
       update && element("span", { class: "update", title: `Newer: ${update.join(", ")}. "sudo sampan app updates" prints the command.` }, "update available")),
     uptimeBars(item), span("uptime", item.uptime || "–"),
@@ -393,8 +399,9 @@ async function refreshCronJobs() {
 }
 
 function incidentRow({ critical, cause, affects, from, to, endedUnseen }) {
+  const titles = new Set(affects.map((object) => titleOf(apps.find((app) => isSame(app, object)) ?? object)));
   return element("li", { class: critical ? "broken" : "unseen" },
-    line(span("dot"), element("strong", {}, affects.map(({ name }) => name).join(", ") || "Cluster"),
+    line(span("dot"), element("strong", {}, [...titles].join(", ") || "Cluster"),
       span("lasted end", (endedUnseen ? "at least " : "") + lasting(to - from))),
     muted(dotted(date(from, { hour: "2-digit", minute: "2-digit" }), cause)));
 }
@@ -409,7 +416,7 @@ async function refreshHistory() {
   const { confirmed, now, incidents } = past;
   $("recorded").textContent = failure ? "The history is unknown" : !confirmed ? "Nothing is recorded yet"
     : now - confirmed > MAX_HISTORY_AGE ? `Last recorded ${duration(now - confirmed)} ago` : "";
-  draw("incidents", [incidents, failure], () => limited(incidents, incidentRow, failure || "None recorded in the last 30 days"));
+  draw("incidents", [incidents, failure, apps.map(titleOf)], () => limited(incidents, incidentRow, failure || "None recorded in the last 30 days"));
   drawApps();
 }
 

@@ -6,7 +6,7 @@ use sampan_types::backup::{OLDER_THAN_DATA, PROTECTED, UNPROTECTED};
 use sampan_types::keys;
 use serde_json::Value;
 
-use super::container;
+use super::{container, workload};
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::problems::Problem;
@@ -97,6 +97,45 @@ fn is_updated(kind: Kind, object: &Value, message: &str) -> bool {
     })
 }
 
+/// Whether the event is about a workload of the project or release that `object` belongs to.
+fn is_of_same_app(reader: &Reader<'_>, object: &Value, event: &Value) -> bool {
+    let app = App::of(object);
+    let mut kinds = [
+        Kind::Deployment,
+        Kind::StatefulSet,
+        Kind::DaemonSet,
+        Kind::Job,
+    ]
+    .into_iter();
+    let kind = kinds.find(|kind| kind.to_string() == event.text("involvedObject.kind"));
+    let other =
+        kind.and_then(|kind| reader.find(kind, &app.namespace, event.text("involvedObject.name")));
+    app.kind != AppKind::Workload && other.is_some_and(|other| App::of(other) == app)
+}
+
+/// Whether a workload's Pods ran without a warning before this time, and have had one since.
+///
+/// A Pod that was made with the update has new settings of its own, which are the likelier cause.
+fn began_to_fail(reader: &Reader<'_>, app: &Subject, object: &Value, time: i64) -> bool {
+    const MIN_AGE_SECONDS: i64 = 10;
+    const MAX_DELAY_SECONDS: i64 = 600;
+    let pods = workload::live_pods(reader, app.kind, object);
+    let is_older = |pod: &&Value| {
+        let created = pod.time("metadata.creationTimestamp");
+        created.is_some_and(|created| created <= time - MIN_AGE_SECONDS)
+    };
+    let events = pods.iter().flat_map(|pod| reader.events(pod));
+    // A startup probe may have failed while the Pod started.
+    let failures = events.filter(|event| {
+        event["type"] == "Warning" && !event.text("message").starts_with("Startup probe")
+    });
+    let first = failures
+        .map(|event| event.time("firstTimestamp").unwrap_or(event_time(event)))
+        .min();
+    pods.iter().all(is_older)
+        && first.is_some_and(|first| (time..=time + MAX_DELAY_SECONDS).contains(&first))
+}
+
 /// Adds the update to a problem whose cause lies in `app`, and the undo if that has its snapshot.
 pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem: &mut Problem) {
     // No image causes these, and no undo mends them.
@@ -105,18 +144,27 @@ pub(super) fn blame(reader: &Reader<'_>, app: &Subject, object: &Value, problem:
     }
     let events = [PROTECTED, UNPROTECTED]
         .map(|reason| reader.events_with(("reason", reason), &app.namespace));
-    let own = events.into_iter().flatten().filter(|event| {
+    let events = Vec::from_iter(events.into_iter().flatten());
+    let own = events.iter().filter(|event| {
         event.text("involvedObject.name") == app.name
             && event.text("involvedObject.kind") == app.kind.to_string()
             && is_updated(app.kind, object, event.text("message"))
     });
-    let Some(event) = own.max_by_key(|event| event_time(event)) else {
-        return;
+    let of_siblings = events.iter().filter(|event| {
+        is_of_same_app(reader, object, event)
+            && began_to_fail(reader, app, object, event_time(event))
+    });
+    let (event, subject) = match own.max_by_key(|event| event_time(event)) {
+        Some(event) => (event, "It was just"),
+        None => match of_siblings.max_by_key(|event| event_time(event)) {
+            Some(event) => (event, "It began to fail when its app was"),
+            None => return,
+        },
     };
 
     let message = Untrusted::new(event.text("message"));
     for text in [&mut problem.cause, &mut problem.detail] {
-        *text = format!("{}. It was just {message}.", text.trim_end_matches('.'));
+        *text = format!("{}. {subject} {message}.", text.trim_end_matches('.'));
     }
     if event["reason"] != PROTECTED {
         return;

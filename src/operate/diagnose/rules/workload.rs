@@ -106,6 +106,18 @@ fn is_live(pod: &Value) -> bool {
     !pod::is_finished(pod) && !pod.is_deleting()
 }
 
+/// The Pods of a workload that have not ended.
+pub(super) fn live_pods<'a>(
+    reader: &'a Reader<'_>,
+    kind: Kind,
+    object: &'a Value,
+) -> Vec<&'a Value> {
+    let pods = Workload::read(reader, kind, object).map(|workload| workload.pods);
+    let mut pods = pods.unwrap_or_default();
+    pods.retain(|pod| is_live(pod));
+    pods
+}
+
 /// Whether a Pod of the workload is ready, and not just for a moment between two crashes.
 pub(super) fn has_working_pod(reader: &Reader<'_>, kind: Kind, object: &Value) -> bool {
     let works = |pod: &&Value| {

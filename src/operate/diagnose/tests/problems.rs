@@ -272,6 +272,42 @@ async fn an_update_is_blamed_only_on_the_workload_that_runs_its_image() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_update_is_blamed_on_a_sibling_only_if_that_began_to_fail_with_it() {
+    // Times are seconds ago, and the update was 100 s ago.
+    for (project, created, first_failure, is_blamed) in [
+        ("shop", 900, 90, true),
+        ("shop", 900, 200, false),
+        ("shop", 101, 90, false),
+        ("other", 900, 90, false),
+    ] {
+        let of = |project: &str| json!({"metadata": {"labels": {keys::COMPOSE_PROJECT: project}}});
+        let about = json!({"kind": "Deployment", "name": "db"});
+        let update = json!({"reason": "UpdateSnapshotTaken", "message": "updated from db:1 to db:2", "involvedObject": about, "lastTimestamp": ago(100)});
+        let about = json!({"kind": "Pod", "name": "front-1-a", "uid": "front"});
+        let failure = json!({"type": "Warning", "reason": "BackOff", "involvedObject": about, "firstTimestamp": ago(first_failure)});
+        let world = World::healthy()
+            .app("db", json!({}))
+            .app("front", crashed())
+            .with(Kind::Deployment, "db", of("shop"))
+            .with(Kind::Deployment, "front", of(project))
+            .with(
+                Kind::Pod,
+                "front-1-a",
+                json!({"metadata": {"uid": "front", "creationTimestamp": ago(created)}}),
+            )
+            .with(Kind::Event, "update", update)
+            .with(Kind::Event, "failure", failure);
+        let problem = world.overview(true).await.list.problems.remove(0);
+        let row = format!("{project} {created} {first_failure}: {}", problem.cause);
+        assert_eq!(
+            problem.next.to_string().contains("undo"),
+            is_blamed,
+            "{row}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_is_serialized_has_no_log_line() {
     let log = log_query("db-1-a");
     let world = World::healthy().app("db", crashed());

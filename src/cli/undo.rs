@@ -253,8 +253,7 @@ pub(crate) async fn execute(
     while let Some(confirmed) = data::confirm_undo(admin, request).await? {
         let summary = confirmed.summary.clone();
         let is_last = !confirmed.precedes_request;
-        let restored = data::undo(admin, request, confirmed).await?;
-        data::back_up_undone(&admin.cluster, &admin.tasks, &admin.dialog, &restored).await;
+        data::undo(admin, request, confirmed, async || {}).await?;
         terminal.clear();
         print::say(summary);
         if is_last {

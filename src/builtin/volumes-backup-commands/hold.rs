@@ -117,19 +117,6 @@ impl Hold {
         Ok(())
     }
 
-    pub(super) fn is_undone(&self) -> bool {
-        self.checkpoint().is_some_and(Checkpoint::is_releasing)
-    }
-
-    /// The release stores this first.
-    pub(super) fn set_undone(&mut self) {
-        self.record.checkpoint = Some(Checkpoint {
-            operation: Operation::Undo,
-            finished: Vec::new(),
-            begun: Some(crate::operation::RELEASE.to_owned()),
-        });
-    }
-
     /// Records a Pod that no controller would create again.
     fn remember_if_bare(&mut self, pod: &Pod) {
         if has_controller(pod) || pod::is_being_deleted(pod) {

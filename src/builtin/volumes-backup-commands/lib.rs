@@ -77,7 +77,7 @@ pub use sampan_volumes_backup_core::plan::selection::Selection;
 pub use start::check_start;
 pub use tasks::{TaskError, Tasks};
 pub use trash::{empty_trash, trash};
-pub use undo::backup::{back_up_undone, request_cluster_backup};
+pub use undo::backup::request_cluster_backup;
 pub use undo::{ConfirmedUndo, UndoRequest, confirm_undo, undo};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

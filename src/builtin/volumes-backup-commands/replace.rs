@@ -10,11 +10,9 @@ use sampan_volumes_backup_core::{Volume, annotate};
 use serde_json::json;
 
 use crate::hold::Hold;
-use crate::hold::pods::Jobs;
 use crate::install::install;
 use crate::relocate::{moved, retire};
 use crate::replicated::{fill_replicated, note_trashed, referring_to, spec_for};
-use crate::stop::stop_pods;
 use crate::{Admin, AppContents, Cluster, Dialog, Holds, RestoredVolume, Tasks, destination};
 
 /// The data that is ready to take a volume's place.
@@ -184,61 +182,4 @@ pub(super) async fn exchange_directory(
     }
     annotate(&cluster.client, &volume.name, json!({keys::RECOVER: null})).await?;
     Ok(installed)
-}
-
-/// For an undo: stops the Pods and fetches the data. `command` continues after an interruption.
-pub(super) async fn stop_and_prepare<'a>(
-    admin: &Admin,
-    hold: &mut Hold,
-    plan: &'a [(Volume, Source)],
-    command: &str,
-    dead: &[String],
-    app: Option<&AppContents>,
-) -> anyhow::Result<Vec<(Download, &'a Source)>> {
-    let Admin {
-        cluster,
-        tasks,
-        dialog,
-        ..
-    } = admin;
-    let volumes = Vec::from_iter(plan.iter().map(|(volume, _)| volume.clone()));
-    for volume in volumes
-        .iter()
-        .filter(|volume| !dead.contains(&volume.node) && !volume.awaits_recovery())
-    {
-        tasks
-            .cancel_stale_tasks(&volume.node, std::slice::from_ref(volume))
-            .await?;
-    }
-    let stops_first = volumes.iter().any(|volume| volume.is_static);
-    if stops_first {
-        stop_pods(admin, hold, &volumes, command, dead, Jobs::of(app)).await?;
-    }
-    let mut downloads = Vec::new();
-    for (volume, source) in plan {
-        if let Prepared::Download(download) =
-            prepare(cluster, tasks, dialog, volume, source, app).await?
-        {
-            downloads.push((*download, source));
-        }
-    }
-    if !stops_first {
-        stop_pods(admin, hold, &volumes, command, dead, Jobs::of(app)).await?;
-    }
-    Ok(downloads)
-}
-
-/// For an undo. No Pod runs.
-pub(super) async fn exchange(
-    admin: &Admin,
-    hold: &mut Hold,
-    downloads: Vec<(Download, &Source)>,
-    app: Option<&AppContents>,
-) -> anyhow::Result<Vec<RestoredVolume>> {
-    admin.holds.commit(hold, Vec::new()).await?;
-    let mut placed = Vec::new();
-    for (download, source) in downloads {
-        placed.push(exchange_directory(admin, hold, download, source, app).await?);
-    }
-    Ok(placed)
 }

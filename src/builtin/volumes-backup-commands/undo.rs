@@ -11,30 +11,28 @@ mod model;
 mod observe;
 mod question;
 mod request;
+mod runner;
 pub(super) mod sharing;
+pub(crate) mod steps;
 mod workloads;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
 use sampan_client::ObjectKey;
-use sampan_message::{Command, Style, Title, command};
+use sampan_message::{Command, Title, command};
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::plan::source::Source;
-use sampan_volumes_backup_core::update::record::Update;
-use sampan_volumes_backup_core::update::undo::{UndoPlan, UndoSubject, UpdateChoice};
+use sampan_volumes_backup_core::update::undo::{UndoPlan, UpdateChoice};
 
+use crate::Admin;
 use crate::hold::Hold;
-use crate::protect::snapshot_update;
-use crate::replace::{dead_nodes, exchange, stop_and_prepare};
-use crate::{Admin, Dialog, RestoredVolume, Tasks};
-use backup::back_up_if_undone;
+use crate::operation::{Confirmed, Plan, execute};
 use decision::Decision;
-use images::ensure_images;
 use observe::{claims_of_subject, observe_undo};
-use workloads::revert_workloads;
+use runner::UndoRunner;
+use steps::{EarlierHold, Situation, UndoStep};
 
 pub use request::UndoRequest;
-
-const END_HOLD: &str = "Another command has stopped these Pods, and has replaced no data. It was interrupted, or still runs. End it?";
 
 /// An undo that the owner has agreed to, now or before an interruption.
 pub struct ConfirmedUndo {
@@ -45,6 +43,7 @@ pub struct ConfirmedUndo {
     pub precedes_request: bool,
     /// What to print once it is done.
     pub summary: String,
+    steps: Confirmed<UndoStep>,
     hold: Hold,
 }
 
@@ -74,31 +73,58 @@ pub async fn confirm_undo(
     let facts = observe_undo(cluster, tasks, dialog, request).await?;
     let decided = decision::decide(request, &facts);
     let Ok(Decision::Undo { plan, warnings }) = decided else {
-        // No later run would end the hold of an interrupted one.
-        if hold.exists() && dialog.ask(END_HOLD.to_owned()).await.is_ok() {
-            holds.take_over(&mut hold).await?;
-            holds.abandon().await;
-        }
+        holds.offer_to_end(&mut hold).await;
         if let Decision::UndoneAlready { notes, unsaved } =
             decided.context("nothing was changed")?
         {
             notes.iter().for_each(|note| dialog.note(note));
-            back_up_if_undone(cluster, tasks, dialog, unsaved).await?;
+            back_up_unsaved(admin, request, unsaved).await?;
         }
         return Ok(None);
     };
 
+    let earlier = if hold.exists() {
+        EarlierHold::Uncommitted
+    } else {
+        EarlierHold::None
+    };
+    let mut volumes = facts.volumes.clone();
+    volumes.retain(|volume| plan.updates.contains_key(&volume.claim.name));
     warnings.iter().for_each(|warning| dialog.note(warning));
-    dialog.ask(question::render(request, &plan, &facts)).await?;
-    ensure_images(cluster, dialog, request, &plan).await?;
-    holds.take_over(&mut hold).await?;
+    let steps = plan_steps(request, &plan, &volumes, earlier)
+        .confirm(|steps| dialog.ask(question::render(request, steps, &facts)))
+        .await?;
+    hold.add_claims(&volumes);
     Ok(Some(ConfirmedUndo {
         summary: plan.summary(),
         is_resumed: hold.exists(),
         precedes_request: false,
         plan,
+        steps,
         hold,
     }))
+}
+
+/// `volumes` are those that go back.
+fn plan_steps(
+    request: &UndoRequest,
+    plan: &UndoPlan,
+    volumes: &[Volume],
+    earlier: EarlierHold<'_>,
+) -> Plan<UndoStep> {
+    let directories = volumes.iter().filter(|volume| volume.is_static);
+    let static_claims = BTreeSet::from_iter(directories.map(|volume| volume.claim.name.clone()));
+    let situation = Situation {
+        subject: &request.subject,
+        static_claims: &static_claims,
+        earlier,
+    };
+    steps::plan(plan, &situation)
+}
+
+/// For the rest of an undo that the owner has agreed to before its interruption.
+async fn agreed_before(steps: Plan<UndoStep>) -> anyhow::Result<Confirmed<UndoStep>> {
+    steps.confirm(|_| async { Ok(()) }).await
 }
 
 /// Some data may be exchanged already, so that undo has to end before anything else can begin.
@@ -106,18 +132,15 @@ async fn resume_undo(
     admin: &Admin,
     request: &UndoRequest,
     plan: UndoPlan,
-    mut hold: Hold,
+    hold: Hold,
 ) -> anyhow::Result<ConfirmedUndo> {
     let Admin {
-        cluster,
-        holds,
-        dialog,
-        ..
+        cluster, dialog, ..
     } = admin;
     dialog.note("an interrupted undo has begun to exchange the data, so it is finished first");
-    holds.take_over(&mut hold).await?;
 
     let mut summary = format!("The interrupted undo is finished. {}", plan.summary());
+    let mut volumes = Vec::new();
     for claim in plan.updates.keys() {
         let volume = cluster
             .volume_of(&ObjectKey::new(&request.namespace, claim))
@@ -132,8 +155,11 @@ async fn resume_undo(
                 claim = Title::own(claim)
             );
         }
+        volumes.push(volume);
     }
+    let earlier = EarlierHold::Own(hold.checkpoint());
     Ok(ConfirmedUndo {
+        steps: agreed_before(plan_steps(request, &plan, &volumes, earlier)).await?,
         is_resumed: true,
         // The present request may be of more volumes. Planning it again names those.
         precedes_request: !plan.serves(&request.choice)
@@ -144,93 +170,47 @@ async fn resume_undo(
     })
 }
 
-/// Brings back the data and the images, and lets the Pods start. The caller then takes [new backups](back_up_undone).
+/// Takes the backups that an interrupted undo of these volumes has left out.
+async fn back_up_unsaved(
+    admin: &Admin,
+    request: &UndoRequest,
+    volumes: Vec<Volume>,
+) -> anyhow::Result<()> {
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    let claims = volumes.into_iter().map(|volume| volume.claim.name);
+    let steps = agreed_before(steps::plan_backups(claims.collect())).await?;
+    let mut runner = UndoRunner {
+        admin,
+        request,
+        plan: &UndoPlan::default(),
+        start_services: async || {},
+        downloads: BTreeMap::new(),
+    };
+    execute(steps, &admin.holds, &mut Hold::default(), &mut runner).await
+}
+
+/// Brings back the data and the images, lets the Pods start, and takes new backups. Only the undo of a Compose project calls
+/// `start_services`, before those backups.
 pub async fn undo(
     admin: &Admin,
     request: &UndoRequest,
-    confirmed: ConfirmedUndo,
-) -> anyhow::Result<Vec<RestoredVolume>> {
-    let Admin {
-        cluster,
-        tasks,
-        holds,
-        dialog,
-    } = admin;
-
-    let ConfirmedUndo { plan, mut hold, .. } = confirmed;
-    if hold.is_undone() {
-        let volumes = holds.release(&mut hold).await?;
-        let restored = |volume: &Volume| RestoredVolume {
-            claim: volume.claim_name(),
-            ..RestoredVolume::default()
-        };
-        return Ok(volumes.iter().map(restored).collect());
-    }
-    if plan.updates.is_empty() {
-        holds.abandon().await;
-        revert_workloads(cluster, dialog, &request.namespace, &plan).await?;
-        return Ok(Vec::new());
-    }
-
-    let mut sources = Vec::new();
-    for (claim, update) in &plan.updates {
-        let volume = cluster
-            .volume_of(&ObjectKey::new(&request.namespace, claim))
-            .await?;
-        sources.push((volume, Source::BeforeUpdate(update.id.clone())));
-    }
-    // An interrupted undo fetches again: a node that booted without a server may not have known of the hold.
-    let dead = dead_nodes(tasks, &sources).await?;
-    let prepared = stop_and_prepare(
-        admin,
-        &mut hold,
-        &sources,
-        &request.command_to_continue(&plan).render(&Style::PLAIN),
-        &dead,
-        None,
-    )
-    .await?;
-    if hold.committed_undo()?.is_none() {
-        copy_for_redo(tasks, dialog, &plan, &sources).await?;
-    }
-    hold.set_undo(&plan)?;
-    let restored = exchange(admin, &mut hold, prepared, None).await?;
-    for (claim, volume) in plan.updates.keys().zip(&restored) {
-        if let Some(path) = &volume.replaced {
-            dialog.note(&format!(
-                "the replaced data of {claim} is kept in {path}",
-                claim = Title::own(claim)
-            ));
-        }
-    }
-    revert_workloads(cluster, dialog, &request.namespace, &plan).await?;
-    hold.set_undone();
-
-    // A Job gets no new Pod that could be awaited.
-    let gets_pod = |name: &String| !name.starts_with("CronJob/");
-    match &request.subject {
-        UndoSubject::Workload(name) if gets_pod(name) => holds.start_pods(&mut hold).await?,
-        UndoSubject::App(_, workloads) if workloads.iter().any(gets_pod) => {
-            holds.start_pods(&mut hold).await?
-        }
-        _ => drop(holds.release(&mut hold).await?),
-    }
-    Ok(restored)
-}
-
-async fn copy_for_redo(
-    tasks: &Tasks,
-    dialog: &Dialog,
-    plan: &UndoPlan,
-    sources: &[(Volume, Source)],
+    mut confirmed: ConfirmedUndo,
+    start_services: impl AsyncFnMut(),
 ) -> anyhow::Result<()> {
-    let volumes = Vec::from_iter(sources.iter().map(|(volume, _)| volume.clone()));
-    let after = plan
-        .images
-        .iter()
-        .map(|(key, revert)| (key.clone(), revert.to.clone()));
-    for failure in snapshot_update(tasks, &volumes, &Update::pending_undo(after.collect())).await? {
-        dialog.ask(format!("The present data is set aside, but --redo cannot return to it, because {failure}. Continue?")).await?;
-    }
-    Ok(())
+    let mut runner = UndoRunner {
+        admin,
+        request,
+        plan: &confirmed.plan,
+        start_services,
+        downloads: BTreeMap::new(),
+    };
+    execute(
+        confirmed.steps,
+        &admin.holds,
+        &mut confirmed.hold,
+        &mut runner,
+    )
+    .await
 }

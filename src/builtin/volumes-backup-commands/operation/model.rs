@@ -29,6 +29,8 @@ pub enum Place {
     Aside,
     Trash,
     Repository,
+    /// The copy from before the update or undo of this ID.
+    BeforeUpdate(String),
 }
 
 impl Place {
@@ -65,6 +67,8 @@ pub struct World {
     pub told: BTreeSet<Place>,
     /// Whatever else a command needs, such as the app's image.
     pub facts: BTreeMap<&'static str, String>,
+    /// A command's further rule, which is checked after each change.
+    pub invariant: Option<fn(&Self)>,
     claims: Vec<String>,
     last_write: u32,
     /// How many more changes the command gets to make.
@@ -261,6 +265,7 @@ impl World {
     }
 
     fn check_rule(&self) {
+        self.invariant.inspect(|check| check(self));
         assert!(
             self.held.is_empty() || self.hold.is_some(),
             "no command can end the hold: {self:#?}"

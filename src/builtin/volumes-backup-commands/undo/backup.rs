@@ -1,4 +1,4 @@
-//! The backups that follow an undo. Without them, `restore --from` would pair one version's image with the other's data.
+//! Has the leader back up the cluster after a change of images or nodes, which a restore would otherwise take back.
 
 use std::time::{Duration, Instant};
 
@@ -6,12 +6,10 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::{Client, Waiter};
 use sampan_message::command;
 use sampan_types::backup::{ClusterJob, NAME};
-use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_repository::NAMESPACE;
 use sampan_volumes_backup_repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST};
 
-use crate::backup::{back_up, back_up_exchanged};
-use crate::{Cluster, Dialog, RestoredVolume, Tasks};
+use crate::Dialog;
 
 const TIMEOUT: Duration = Duration::from_mins(2);
 
@@ -23,44 +21,6 @@ pub(crate) enum BackupError {
     Failed(String),
     #[error("it has not finished within two minutes")]
     TimedOut,
-}
-
-/// Backs up the cluster with its earlier images, and then the restored volumes. A failure is a warning.
-pub async fn back_up_undone(
-    cluster: &Cluster,
-    tasks: &Tasks,
-    dialog: &Dialog,
-    restored: &[RestoredVolume],
-) {
-    if let Err(error) = back_up_cluster(&cluster.client, dialog).await {
-        dialog.note(&format!(
-            "warning: the cluster's last backup still has the undone images, so run `{}`: {error}",
-            command!("sampan backup")
-        ));
-    }
-    if let Err(error) = back_up_exchanged(cluster, tasks, dialog, restored, false).await {
-        dialog.note(&format!(
-            "warning: the restored data has no new snapshot yet: {error:#}"
-        ));
-    }
-}
-
-/// Takes the backups that an interrupted undo of these volumes has left out.
-pub(super) async fn back_up_if_undone(
-    cluster: &Cluster,
-    tasks: &Tasks,
-    dialog: &Dialog,
-    volumes: Vec<Volume>,
-) -> anyhow::Result<()> {
-    if volumes.is_empty() {
-        return Ok(());
-    }
-    back_up_undone(cluster, tasks, dialog, &[]).await;
-    let claims = Vec::from_iter(volumes.into_iter().map(|volume| volume.claim));
-    for error in back_up(cluster, tasks, &claims).await?.1 {
-        dialog.note(&format!("warning: {error}"));
-    }
-    Ok(())
 }
 
 /// After an update, because a restore of the cluster would otherwise bring back the old images. A failure is a warning.

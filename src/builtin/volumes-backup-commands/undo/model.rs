@@ -16,8 +16,8 @@ use sampan_types::keys;
 use sampan_volumes_backup_core::overlap::Overlap;
 use sampan_volumes_backup_core::plan::users::{ClusterObjects, VolumeUser, other_writers};
 use sampan_volumes_backup_core::update::ContainerImage;
-use sampan_volumes_backup_core::update::record::ImageRecord;
-use sampan_volumes_backup_core::update::undo::{self, ClaimRecord, UpdateChoice};
+use sampan_volumes_backup_core::update::record::{ImageRecord, Update};
+use sampan_volumes_backup_core::update::undo::{self, ClaimRecord, UndoSubject, UpdateChoice};
 use sampan_volumes_backup_core::update::workload::Images;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! What the owner reads before an undo.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_message::{Title, command};
@@ -15,6 +15,7 @@ use sampan_volumes_backup_core::update::workload::{self, is_top};
 
 use super::UndoRequest;
 use super::decision::UndoFacts;
+use super::steps::UndoStep;
 use crate::AppContents;
 
 /// A line for each change that `--before` can name, the newest first, except those that are `planned`.
@@ -60,7 +61,17 @@ fn short_name(image: &ContainerImage) -> String {
     }
 }
 
-pub(super) fn render(request: &UndoRequest, plan: &UndoPlan, facts: &UndoFacts) -> String {
+pub(super) fn render(request: &UndoRequest, steps: &[UndoStep], facts: &UndoFacts) -> String {
+    let (mut plan, mut installed, mut can_redo) = (&UndoPlan::default(), BTreeMap::new(), false);
+    for step in steps {
+        match step {
+            UndoStep::CopyForRedo(_) => can_redo = true,
+            UndoStep::Install(claim, update) => drop(installed.insert(claim, update)),
+            UndoStep::RevertImages(undo) => plan = undo,
+            _ => {}
+        }
+    }
+
     let UndoFacts {
         records: claims,
         objects,
@@ -83,7 +94,7 @@ pub(super) fn render(request: &UndoRequest, plan: &UndoPlan, facts: &UndoFacts) 
     };
     let mut notes = BTreeSet::new();
     for ClaimRecord { claim, .. } in claims.iter().filter(|claim| !claim.is_shared) {
-        let Some(update) = plan.updates.get(claim) else {
+        let Some(update) = installed.get(claim) else {
             notes.insert(format!("The data of {} stays as it is.", name_of(claim)));
             continue;
         };
@@ -123,7 +134,7 @@ pub(super) fn render(request: &UndoRequest, plan: &UndoPlan, facts: &UndoFacts) 
             ));
         }
     }
-    if !plan.updates.is_empty() {
+    if can_redo {
         let again = if request.choice == UpdateChoice::Redo {
             "another undo"
         } else {

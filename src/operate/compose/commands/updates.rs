@@ -431,10 +431,6 @@ impl Session {
             !starts_all && !is_stopped(workload) && workload.holds("Complete").is_none()
         });
         self.has_undone.store(true, Ordering::Relaxed);
-        let restored = data::undo(&self.admin, request, confirmed).await;
-        let restored = restored.map_err(|error| CommandError::Undo(error.into()))?;
-        self.remember_images(&images).await?;
-
         let options = StartOptions {
             services: live
                 .iter()
@@ -444,17 +440,16 @@ impl Session {
             ..StartOptions::default()
         };
         let mut started = Ok(());
-        if starts_all || !live.is_empty() {
-            started = self.start_services(project, &options).await;
-        }
-        data::back_up_undone(
-            &self.admin.cluster,
-            &self.admin.tasks,
-            &self.admin.dialog,
-            &restored,
-        )
-        .await;
-        started.map_err(after_exchange)
+        let start = async || {
+            started = self.remember_images(&images).await;
+            if started.is_ok() && (starts_all || !live.is_empty()) {
+                let services = self.start_services(project, &options).await;
+                started = services.map_err(after_exchange);
+            }
+        };
+        let undone = data::undo(&self.admin, request, confirmed, start).await;
+        undone.map_err(|error| CommandError::Undo(error.into()))?;
+        started
     }
 
     /// Comes first, since a line counts only while its earlier image runs. Returns the project's images after the undo.

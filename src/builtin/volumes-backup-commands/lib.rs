@@ -65,8 +65,7 @@ pub use project_files::{
 };
 pub use protect::{Protection, protect, protectable, protection, report_unprotected, withdraw};
 pub use relocate::relocate;
-pub use remove::space::check_trash_space;
-pub use remove::{back_up_for_removal, remove, shared_by_path};
+pub use remove::{BACKUP_FAILED, RemovalRequest, remove, shared_by_path};
 pub use replicated::convert::{Consent, convert_to_local, convert_to_replicated};
 pub use replicated::promote::promote;
 pub use restart::restart_app;

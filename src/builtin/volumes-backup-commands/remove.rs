@@ -1,34 +1,93 @@
-//! `sampan app remove`: carries out a removal plan. Each step checks again that it loses no data, and can be repeated.
+//! `sampan app remove`: checks a removal plan against the nodes, asks, and executes its steps.
 
+mod deletion;
 mod owners;
-pub(crate) mod space;
+mod report;
+mod runner;
+mod space;
+pub(crate) mod steps;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use anyhow::Context as _;
-use sampan_api::json::Json as _;
-use sampan_client::{DeleteOptions, ListParams, ObjectKey, Propagation, Waiter, optional};
-use sampan_message::{Title, command};
-use sampan_volumes::claim_name;
+use jiff::Timestamp;
+use sampan_client::ObjectKey;
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::plan::namespace::SavedObject;
 use sampan_volumes_backup_core::plan::removal::space::Backups;
-use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan, Stage, uid};
+use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan};
 use sampan_volumes_backup_core::schedule::Frequency;
-use sampan_volumes_backup_core::update::workload;
-use sampan_volumes_backup_core::workloads::target;
-use serde_json::Value;
 
 use crate::backup::capture;
-use crate::trash::trash;
+use crate::operation::execute;
 use crate::users::users_of;
-use crate::{AppContents, Cluster, Dialog, Tasks};
-use owners::detach_claims;
+use crate::{Admin, AppContents, Cluster, Dialog, Tasks, targets};
+use report::WayBack;
+use runner::{OptionalJournal, RemovalRunner, delete_record};
 use space::check_trash_space;
 
-/// How long a deletion may take beyond the grace period.
-const DELETION_TIMEOUT: Duration = Duration::from_mins(3);
+/// The context of a failure that the owner can do without.
+pub const BACKUP_FAILED: &str = "the backup failed (--no-backup goes on without it)";
+
+/// The arguments of a removal, and what the backups of the cluster say about it.
+pub struct RemovalRequest {
+    pub plan: RemovalPlan,
+    /// How many of the plan's objects still exist.
+    pub remaining: usize,
+    /// The backup of the cluster that an interrupted run has saved, if this one continues that.
+    pub begun: Option<PathBuf>,
+    pub backups: Backups,
+    /// How long the repository keeps the snapshots that the removal takes, if it does.
+    pub snapshot_days: Option<u32>,
+    pub allows_loss: bool,
+}
+
+/// Returns the lines of the summary. `save_cluster` writes the backup that brings the app back, and returns its file.
+pub async fn remove(
+    admin: &Admin,
+    request: &RemovalRequest,
+    save_cluster: impl AsyncFnMut() -> anyhow::Result<PathBuf>,
+) -> anyhow::Result<Vec<String>> {
+    let Admin {
+        cluster,
+        tasks,
+        holds,
+        dialog,
+    } = admin;
+    let (plan, begun) = (&request.plan, request.begun.as_deref());
+    let mut hold = holds.open_for(&steps::operation(plan)).await?;
+    if request.remaining == 0 {
+        delete_record(admin, &mut hold).await;
+        anyhow::bail!(report::nothing_left(plan, begun));
+    }
+    let evicted = check_trash_space(cluster, tasks, plan, request.backups, request.allows_loss);
+    let evicted = evicted.await.context("nothing was changed")?;
+    if request.backups == Backups::Taken {
+        // This names what the backup leaves out.
+        targets(cluster, dialog, &plan.app, &[]).await?;
+    }
+
+    let confirmed = steps::plan(plan, request.backups, begun.is_some(), hold.checkpoint())
+        .confirm(|steps| dialog.ask(report::question(plan, steps, &evicted)))
+        .await?;
+    let mut runner = RemovalRunner {
+        admin,
+        request,
+        save_cluster,
+        file: request.begun.clone(),
+        evicted,
+    };
+    let journal = OptionalJournal::new(holds, dialog);
+    execute(confirmed, &journal, &mut hold, &mut runner).await?;
+
+    let way_back = WayBack {
+        plan,
+        evicted: &runner.evicted,
+        file: runner.file()?,
+        snapshot_days: request.snapshot_days,
+    };
+    Ok(way_back.lines(Timestamp::now()))
+}
 
 /// The app's provisioned volumes that another app reaches by a path, each with that app.
 pub async fn shared_by_path(
@@ -53,7 +112,7 @@ pub async fn shared_by_path(
 
 /// Fails unless each volume that goes to the trash has a new snapshot, or has opted out. The others stay where they are,
 /// so their failure is a warning: a directory may have vanished.
-pub async fn back_up_for_removal(
+async fn back_up_for_removal(
     cluster: &Cluster,
     tasks: &Tasks,
     dialog: &Dialog,
@@ -82,194 +141,6 @@ pub async fn back_up_for_removal(
         }
         dialog.note(&format!(
             "warning: a volume or directory that stays has got no new snapshot: {error:#}"
-        ));
-    }
-    Ok(())
-}
-
-/// The volumes get their last snapshot once their Pods have ended.
-pub async fn remove(
-    cluster: &Cluster,
-    tasks: &Tasks,
-    dialog: &Dialog,
-    plan: &RemovalPlan,
-    backups: Backups,
-    allows_loss: bool,
-) -> anyhow::Result<()> {
-    detach_claims(cluster, plan).await?;
-    for objects in plan.deleted.chunk_by(|one, next| one.0 == next.0) {
-        let stage = objects[0].0;
-        let objects = Vec::from_iter(objects.iter().map(|(_, object)| object));
-        if stage == Stage::Claims {
-            wait_until_unused(cluster, dialog, &objects).await?;
-            if backups == Backups::Taken {
-                back_up_for_removal(cluster, tasks, dialog, plan)
-                    .await
-                    .context("the volumes stay, because their last backup failed")?;
-            }
-            check_trash_space(cluster, tasks, plan, backups, allows_loss)
-                .await
-                .context("the volumes stay")?;
-        }
-
-        for object in &objects {
-            delete_planned(cluster, plan, stage, object).await?;
-        }
-        for object in objects {
-            wait_until_deleted(cluster, dialog, object).await?;
-        }
-    }
-    check_trash(cluster, tasks, dialog, plan).await
-}
-
-/// The object as it is now, and not a later one of its name.
-async fn present(cluster: &Cluster, object: &SavedObject) -> anyhow::Result<Option<Value>> {
-    let found = cluster.get_json(&object.target).await?;
-    Ok(found.filter(|found| found["metadata"]["uid"] == uid(object)))
-}
-
-async fn delete_planned(
-    cluster: &Cluster,
-    plan: &RemovalPlan,
-    stage: Stage,
-    object: &SavedObject,
-) -> anyhow::Result<()> {
-    let Some(present) = present(cluster, object)
-        .await?
-        .filter(|found| !found.is_deleting())
-    else {
-        return Ok(());
-    };
-    anyhow::ensure!(
-        is_as_planned(cluster, plan, object, &present).await?,
-        "{} stays, because it has changed meanwhile",
-        object.title()
-    );
-
-    let mut options = DeleteOptions::uid(uid(object));
-    if stage == Stage::Workloads {
-        options = options.propagation(Propagation::Foreground);
-    }
-    optional(cluster.client.delete_raw(&object.target, &options).await)
-        .with_context(|| format!("cannot delete {}", object.title()))?;
-    Ok(())
-}
-
-/// Whether the deletion of an object still does to the data what the owner has agreed to.
-async fn is_as_planned(
-    cluster: &Cluster,
-    plan: &RemovalPlan,
-    object: &SavedObject,
-    present: &Value,
-) -> anyhow::Result<bool> {
-    Ok(match present.text("kind") {
-        "PersistentVolumeClaim" => {
-            let volume = cluster
-                .get_named("PersistentVolume", present.text("spec.volumeName"))
-                .await?;
-            let class = volume
-                .as_ref()
-                .map_or("", |volume| volume.text("spec.storageClassName"));
-            let class = cluster.get_named("StorageClass", class).await?;
-            let disposal = Disposal::of(&plan.app.app, present, volume.as_ref(), class.as_ref());
-            plan.claims.get(object.name()) == Some(&disposal)
-        }
-        "PersistentVolume" => present.text("spec.persistentVolumeReclaimPolicy") == "Retain",
-        "Namespace" => {
-            let mut content = cluster.workloads(object.name()).await?;
-            let all = ListParams::default();
-            content.extend(
-                cluster
-                    .list_json("PersistentVolumeClaim", object.name(), &all)
-                    .await?,
-            );
-            content.iter().all(|object| object.is_deleting())
-        }
-        _ => true,
-    })
-}
-
-async fn wait_until_deleted(
-    cluster: &Cluster,
-    dialog: &Dialog,
-    object: &SavedObject,
-) -> anyhow::Result<()> {
-    let grace = ["spec.template.spec", "spec"]
-        .map(|spec| object.saved.at(spec).int("terminationGracePeriodSeconds"));
-    let timeout = DELETION_TIMEOUT + Duration::from_secs(grace[0].max(grace[1]).unsigned_abs());
-    let began = Instant::now();
-    let mut changes = Waiter::new(&cluster.client, object.target.clone());
-    while present(cluster, object).await?.is_some() {
-        anyhow::ensure!(
-            began.elapsed() < timeout,
-            "{} is still being deleted; see `{}`",
-            object.title(),
-            command!("sampan why")
-        );
-        dialog.phase(&format!("removing {}", object.title()));
-        changes.wait().await;
-    }
-    Ok(())
-}
-
-/// An operator's Pods end after their owner, and a tool may have installed the app again.
-async fn wait_until_unused(
-    cluster: &Cluster,
-    dialog: &Dialog,
-    claims: &[&SavedObject],
-) -> anyhow::Result<()> {
-    let began = Instant::now();
-    for claim in claims {
-        let namespace = claim.saved.namespace();
-        let mut changes = Waiter::new(&cluster.client, target("Pod", namespace, None)?);
-        loop {
-            let all = cluster.workloads(namespace).await?;
-            let Some(user) = all
-                .iter()
-                .find(|user| workload::uses_claim(user, claim.name()))
-            else {
-                break;
-            };
-            let user = format!("{} {}", user.text("kind"), user.name());
-            anyhow::ensure!(
-                began.elapsed() < DELETION_TIMEOUT,
-                "the volumes stay, because {user} uses {}",
-                claim.name()
-            );
-            dialog.phase(&format!("waiting for the end of {user}"));
-            changes.wait().await;
-        }
-    }
-    Ok(())
-}
-
-/// Waits until the nodes have moved the volumes, and names any that is not in the trash.
-async fn check_trash(
-    cluster: &Cluster,
-    tasks: &Tasks,
-    dialog: &Dialog,
-    plan: &RemovalPlan,
-) -> anyhow::Result<()> {
-    let mut claims = Vec::from_iter(
-        plan.claims
-            .keys()
-            .map(|name| ObjectKey::new(&plan.app.app.namespace, name)),
-    );
-    claims.retain(|claim| goes_to_trash(plan, claim));
-    if claims.is_empty() {
-        return Ok(());
-    }
-    let trashed = trash(cluster, tasks, dialog, &claims).await?.into_iter();
-    let trashed = BTreeSet::from_iter(trashed.map(|entry| entry.claim));
-    for claim in claims
-        .iter()
-        .map(claim_name)
-        .filter(|claim| !trashed.contains(claim))
-    {
-        dialog.note(&format!(
-            "warning: {claim} is not in the trash yet, or its disk was too full; see `{}`",
-            command!("sampan volume trash"),
-            claim = Title::of_key(&claim)
         ));
     }
     Ok(())

@@ -3,8 +3,6 @@
 //! The way back is a backup of the cluster that stays in the backup directory, since the repository's retention would soon replace
 //! its own copy with a later one. That file also lets an interrupted removal go on when the app can no longer be found.
 
-mod report;
-
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -16,7 +14,9 @@ use sampan_config::Settings;
 use sampan_data_dir::Scratch;
 use sampan_message::Title;
 use sampan_util::disk;
-use sampan_volumes_backup_commands::{self as data, Admin, AppContents};
+use sampan_volumes_backup_commands::{
+    self as data, Admin, AppContents, BACKUP_FAILED, RemovalRequest,
+};
 use sampan_volumes_backup_core::plan::apps::LookupError;
 use sampan_volumes_backup_core::plan::removal::space::{ALLOW_DATA_LOSS, Backups};
 use sampan_volumes_backup_core::plan::removal::{RemovalPlan, StoredCluster};
@@ -25,7 +25,6 @@ use sampan_volumes_backup_repository::config::Config;
 
 use crate::backup::{self, scratch_parent};
 use crate::{style, volume};
-use report::WayBack;
 
 const NO_BACKUP: &str = "no-backup";
 const PREFIX: &str = "removed.";
@@ -120,65 +119,20 @@ impl Removal<'_> {
             Some(_) if self.matches.get_flag(NO_BACKUP) => (Backups::Skipped, None),
             Some(policy) => (Backups::Taken, Some(policy.keep_deleted_days)),
         };
-        let backs_up = backups == Backups::Taken;
-        let allows_loss = self.matches.get_flag(ALLOW_DATA_LOSS);
 
         let present = ClusterBackup::take(self.settings).await;
         let present = present.context("nothing was changed")?.cluster;
         let (plan, begun) = self.plan(&present, name, namespace).await?;
-        let title = &plan.app.title;
-        if present.remaining(&plan) == 0 {
-            anyhow::bail!(report::nothing_left(&plan, begun.as_deref()));
-        }
-        let check_space = || {
-            data::check_trash_space(
-                &self.admin.cluster,
-                &self.admin.tasks,
-                &plan,
-                backups,
-                allows_loss,
-            )
-        };
-        let evicted = check_space().await.context("nothing was changed")?;
-        if backs_up {
-            data::targets(&self.admin.cluster, &self.admin.dialog, &plan.app, &[]).await?;
-        }
-        self.admin
-            .dialog
-            .ask(report::question(&plan, &evicted, backs_up, begun.is_some()))
-            .await?;
-
-        let file = match begun {
-            Some(file) => file,
-            None => self
-                .back_up(&plan, backs_up)
-                .await
-                .context("nothing was removed")?,
-        };
-        // The backup may have filled the disk.
-        let evicted = check_space().await.context("nothing was removed")?;
-        let way_back = WayBack {
-            plan: &plan,
-            evicted: &evicted,
-            file: &file,
-            snapshot_days,
-        };
-        // Before anything goes, because a power cut leaves no time for it.
-        self.admin.dialog.note(&format!(
-            "If this is interrupted, run it again, or bring {title} back with `{}`.",
-            report::restore_command(&plan, &file)
-        ));
-        let removed = data::remove(
-            &self.admin.cluster,
-            &self.admin.tasks,
-            &self.admin.dialog,
-            &plan,
+        let request = RemovalRequest {
+            remaining: present.remaining(&plan),
+            plan,
+            begun,
             backups,
-            allows_loss,
-        )
-        .await;
-        removed.with_context(|| format!("{title} is only partly removed"))?;
-        Ok(way_back.lines(Timestamp::now()))
+            snapshot_days,
+            allows_loss: self.matches.get_flag(ALLOW_DATA_LOSS),
+        };
+        let save = async || self.save(&request.plan, backups == Backups::Taken).await;
+        data::remove(self.admin, &request, save).await
     }
 
     /// Also returns the backup of an earlier run, if this one continues that.
@@ -232,18 +186,9 @@ impl Removal<'_> {
     }
 
     /// Returns the file that brings the app back.
-    async fn back_up(&self, plan: &RemovalPlan, uses_repository: bool) -> anyhow::Result<PathBuf> {
-        let failed = || format!("the backup failed (--{NO_BACKUP} goes on without it)");
+    async fn save(&self, plan: &RemovalPlan, uses_repository: bool) -> anyhow::Result<PathBuf> {
         if uses_repository {
-            data::back_up_for_removal(
-                &self.admin.cluster,
-                &self.admin.tasks,
-                &self.admin.dialog,
-                plan,
-            )
-            .await
-            .with_context(failed)?;
-            await_branch(self.settings).await.with_context(failed)?;
+            await_branch(self.settings).await.context(BACKUP_FAILED)?;
         }
 
         // The question and the upload may have taken hours.
@@ -261,7 +206,7 @@ impl Removal<'_> {
         );
         if uses_repository {
             let uploaded = backup::repository::upload(self.settings, backup.capture).await;
-            uploaded.with_context(failed)?;
+            uploaded.context(BACKUP_FAILED)?;
         }
 
         let directory = std::path::absolute(self.settings.backup_dir())?;

@@ -11,7 +11,7 @@ use sampan_volumes_backup_core::plan::removal::{RemovalPlan, Stage, uid};
 use sampan_volumes_backup_core::workloads::target;
 use serde_json::json;
 
-use super::{DELETION_TIMEOUT, present};
+use super::deletion::{DELETION_TIMEOUT, present};
 use crate::Cluster;
 
 const STATEFUL_SET: &str = "StatefulSet";

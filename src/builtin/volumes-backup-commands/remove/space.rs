@@ -16,7 +16,7 @@ use super::goes_to_trash;
 use crate::{Cluster, Tasks};
 
 /// The claims whose volumes the trash would delete at once. Fails if that could lose data, unless the owner allows it.
-pub async fn check_trash_space(
+pub(super) async fn check_trash_space(
     cluster: &Cluster,
     tasks: &Tasks,
     plan: &RemovalPlan,

@@ -11,6 +11,8 @@ use sampan_util::text::one_line;
 use sampan_volumes::local_storage::trash;
 use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan, Stage};
 
+use super::steps::RemovalStep;
+
 /// The claims whose volumes stay in the trash. That deletes those of `evicted` at once.
 fn trashed<'a>(plan: &'a RemovalPlan, evicted: &BTreeSet<String>) -> Vec<&'a str> {
     let claims = plan
@@ -57,20 +59,30 @@ fn joined(lines: &[String]) -> String {
 
 pub(super) fn question(
     plan: &RemovalPlan,
+    steps: &[RemovalStep<'_>],
     evicted: &BTreeSet<String>,
-    backs_up: bool,
-    has_begun: bool,
 ) -> String {
+    let (mut has_begun, mut backs_up) = (true, false);
     let mut by_kind = BTreeMap::<_, Vec<_>>::new();
-    for (stage, object) in &plan.deleted {
-        let kind = object.saved.text("kind");
-        if *stage != Stage::Claims && kind != "PersistentVolume" {
-            by_kind
-                .entry((stage, kind))
-                .or_default()
-                .push(object.name());
+    let mut claims = BTreeMap::new();
+    for step in steps {
+        match step {
+            RemovalStep::SaveCluster => has_begun = false,
+            RemovalStep::BackUpVolumes | RemovalStep::BackUpStopped => backs_up = true,
+            RemovalStep::Delete(Stage::Claims, objects) => {
+                let names = objects.iter().map(|claim| claim.name());
+                claims.extend(names.filter_map(|name| plan.claims.get_key_value(name)));
+            }
+            RemovalStep::Delete(stage, objects) => {
+                for object in objects {
+                    let names = by_kind.entry((stage, object.saved.text("kind")));
+                    names.or_default().push(object.name());
+                }
+            }
+            _ => {}
         }
     }
+    by_kind.retain(|(_, kind), _| *kind != "PersistentVolume");
 
     let verb = if has_begun {
         "goes on removing"
@@ -86,7 +98,7 @@ pub(super) fn question(
             .iter()
             .map(|((_, kind), names)| format!("  {kind} {}", names.join(", "))),
     );
-    lines.extend(plan.claims.iter().map(|(claim, disposal)| match disposal {
+    lines.extend(claims.iter().map(|(&claim, disposal)| match disposal {
         Disposal::Trash if evicted.contains(claim) => {
             format!(
                 "  volume {claim}, which is DELETED at once, because its disk is too full for the trash",
@@ -114,10 +126,9 @@ pub(super) fn question(
             "The app and the cluster are backed up first, except what is named above as left out."
                 .to_owned(),
         );
-    } else if plan
-        .claims
+    } else if claims
         .values()
-        .any(|disposal| *disposal == Disposal::Trash)
+        .any(|disposal| **disposal == Disposal::Trash)
     {
         lines.push(
             "The volumes get NO backup, so their data is lost once it leaves the trash.".to_owned(),

@@ -36,7 +36,15 @@ impl Step for MoveStep<'_> {
         match self {
             Self::Replicate(_) => "replicate".to_owned(),
             Self::Stop(_) => "stop".to_owned(),
-            Self::SwitchOver(volume) => format!("switch-over/{}", volume.name),
+            // If the volume has failed back since an interrupted switchover, this is another one.
+            Self::SwitchOver(volume) => {
+                let version = volume.object.metadata.resource_version.as_deref();
+                format!(
+                    "switch-over/{}/{}",
+                    volume.name,
+                    version.unwrap_or_default()
+                )
+            }
             Self::Snapshot(volumes) => format!("snapshot/{}", node_of(volumes)),
             Self::Fetch(volume, _) => format!("fetch/{}", volume.name),
             Self::Install(volume, _) => format!("install/{}", volume.name),
@@ -138,5 +146,38 @@ pub(crate) fn loss<'a>(step: &MoveStep<'a>) -> Option<(&'a Volume, &'a Source)> 
     match step {
         MoveStep::Fetch(volume, Some(source)) => Some((volume, source)),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operation::model::World;
+    use crate::operation::{Checkpoint, Operation, Plan};
+
+    #[test]
+    fn a_replicated_volume_that_has_failed_back_is_moved_again() {
+        let [before, after] = ["1", "2"].map(|version| {
+            let mut volume = World::new(&["db"], "a").volume("db");
+            volume.object.metadata.resource_version = Some(version.to_owned());
+            [volume]
+        });
+        let mut finished = Vec::from_iter(volume_move(&before, None).iter().map(Step::name));
+        let operation = Operation::MoveVolume { to: "b".to_owned() };
+        let interrupted = Checkpoint {
+            operation: operation.clone(),
+            begun: finished.pop(),
+            finished,
+        };
+        let plan = Plan::new(operation, volume_move(&after, None), Some(&interrupted));
+        assert!(matches!(
+            plan.steps(),
+            [
+                MoveStep::Replicate(_),
+                MoveStep::Stop(_),
+                MoveStep::SwitchOver(_),
+                MoveStep::Start
+            ]
+        ));
     }
 }

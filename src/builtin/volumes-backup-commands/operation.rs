@@ -1,10 +1,11 @@
 //! The executor of restore, undo, redo, move, remove and convert.
 //!
-//! A command observes the cluster and returns a [`Plan`] of typed steps. The owner is asked about those steps, which gives a
-//! [`Confirmed`] plan, and only that can be [executed](execute). Before each step the executor records a [`Checkpoint`].
+//! A command observes the cluster and returns a [`Plan`] of typed steps. The owner is asked about those steps, which
+//! gives a [`Confirmed`] plan, and only that can be [executed](execute). Before each step the executor records a
+//! [`Checkpoint`].
 //!
-//! A command that is run again observes and plans again, because nodes may have died meanwhile. The checkpoint then says at which
-//! of those steps it continues.
+//! A command that is run again observes and plans again, because nodes may have died meanwhile. The checkpoint then
+//! says at which of those steps it continues.
 
 pub mod legacy;
 #[cfg(test)]
@@ -62,7 +63,8 @@ impl Checkpoint {
 /// What a step leaves behind if the command ends inside it or after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing that needs a record: it can stay, such as a snapshot, or the next run sees in the cluster what is left to do.
+    /// Nothing that needs a record: it can stay, such as a snapshot, or the next run sees in the cluster what is left
+    /// to do.
     Harmless,
     /// Giving up takes it back, such as a stop of Pods.
     Reversible,
@@ -80,7 +82,8 @@ pub enum Repeat {
 }
 
 pub trait Step {
-    /// Identifies the step in a checkpoint. It is unique in its plan, and differs between steps that do different things.
+    /// Identifies the step in a checkpoint. It is unique in its plan, and differs between steps that do different
+    /// things.
     fn name(&self) -> String;
     fn effect(&self) -> Effect;
     fn repeat(&self) -> Repeat;

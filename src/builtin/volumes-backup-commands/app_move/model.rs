@@ -210,8 +210,8 @@ fn the_move_of_a_project_survives_every_interruption() {
         &Move { to: "b" },
         &[&Move { to: "a" }, &Move { to: "c" }],
     );
-    let expected = "suspend-jobs stop check-files snapshot/a fetch/db fetch/directory install/db install/directory switch \
-        retire/db retire/directory restore-files restrict-file-key repoint release";
+    let expected = "suspend-jobs stop check-files snapshot/a fetch/db fetch/directory install/db \
+        install/directory switch retire/db retire/directory restore-files restrict-file-key repoint release";
     assert_eq!(
         killed_in,
         BTreeSet::from_iter(expected.split(' ').map(str::to_owned))

@@ -105,7 +105,8 @@ impl<'a> Runner<Hold> for AppMover<'a> {
                 delete_orphaned_files(client, namespace, to).await?;
             }
             AppStep::BackUpVolumes => {
-                // Only a lost volume's data was chosen by the owner. One that was behind its snapshots is so after the move too.
+                // Only a lost volume's data was chosen by the owner. One that was behind its snapshots is so after the
+                // move too.
                 let was_lost = |placed: &RestoredVolume| {
                     self.sources
                         .lost

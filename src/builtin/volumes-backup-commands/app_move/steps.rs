@@ -142,7 +142,8 @@ pub(super) fn steps<'a>(scope: &Scope<'a>) -> Vec<AppStep<'a>> {
     steps
 }
 
-/// Whether the files at the destination are those of an interrupted run. One with other flags went to the same node all the same.
+/// Whether the files at the destination are those of an interrupted run. One with other flags went to the same node all
+/// the same.
 pub(super) fn is_resumed(
     interrupted: Option<&Checkpoint>,
     is_committed: bool,

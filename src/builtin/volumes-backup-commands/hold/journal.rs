@@ -12,8 +12,10 @@ use super::{FORMAT, Hold, HoldError, Holds, KEY, STILL_STOPPED};
 use crate::operation::legacy::{self, OldHold};
 use crate::operation::{Checkpoint, Journal, Operation};
 
-const GIVE_UP_UNDO: &str = "An undo of this claim was interrupted. Unless you run it again, the images may not fit the data. Give it up?";
-const END_HOLD: &str = "Another command has stopped these Pods, and has replaced no data. It was interrupted, or still runs. End it?";
+const GIVE_UP_UNDO: &str = "An undo of this claim was interrupted. \
+    Unless you run it again, the images may not fit the data. Give it up?";
+const END_HOLD: &str = "Another command has stopped these Pods, and has replaced no data. \
+    It was interrupted, or still runs. End it?";
 
 /// The fields that every format has.
 #[derive(Default, Deserialize)]
@@ -27,8 +29,8 @@ struct Header {
 impl Holds {
     /// What an interrupted command left for one of these claims, which are of one namespace; or else an empty hold.
     ///
-    /// It writes only if that command was replacing PersistentVolumes. The owner has agreed to that, and until it is finished,
-    /// the claims cannot be observed.
+    /// It writes only if that command was replacing PersistentVolumes. The owner has agreed to that, and until it is
+    /// finished, the claims cannot be observed.
     pub(crate) async fn open(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
         let mut hold = self.find_hold(claims).await?;
         if hold.record.undo.is_some() && !hold.checkpoint().is_some_and(Checkpoint::is_releasing) {

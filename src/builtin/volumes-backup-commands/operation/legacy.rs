@@ -1,6 +1,7 @@
 //! Reads the operation out of a hold of formats 1 to 3, which releases up to 0.7 wrote.
 //!
-//! Those have no checkpoint. Only the sentence on the held PersistentVolumes names the command, and only this file may know it.
+//! Those have no checkpoint. Only the sentence on the held PersistentVolumes names the command, and only this file may
+//! know it.
 
 use super::{Checkpoint, Operation, RELEASE};
 
@@ -15,7 +16,8 @@ pub struct OldHold<'a> {
     pub is_undone: bool,
 }
 
-/// `None` if the volumes name no operation, or differ. Any command can finish such a hold, but none takes it for its own.
+/// `None` if the volumes name no operation, or differ. Any command can finish such a hold, but none takes it for its
+/// own.
 pub fn checkpoint(hold: &OldHold<'_>) -> Option<Checkpoint> {
     let operation = if hold.has_undo {
         Operation::Undo

@@ -95,8 +95,8 @@ async fn format_4_is_read_without_a_write_and_written_back_as_it_is() {
 
 #[test]
 fn the_operations_of_format_4_are_read() {
-    let stored = json!([{"kind": "restore"}, {"kind": "return", "namespace": "home"}, {"kind": "undo"}, {"kind": "redo"},
-        {"kind": "moveApp", "to": "b"}, {"kind": "moveVolume", "to": "b"},
+    let stored = json!([{"kind": "restore"}, {"kind": "return", "namespace": "home"},
+        {"kind": "undo"}, {"kind": "redo"}, {"kind": "moveApp", "to": "b"}, {"kind": "moveVolume", "to": "b"},
         {"kind": "remove", "namespace": "home", "app": "blog"}, {"kind": "convert"}]);
     assert_eq!(
         json!(serde_json::from_value::<Vec<Operation>>(stored.clone()).unwrap()),

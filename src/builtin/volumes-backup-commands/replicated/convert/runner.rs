@@ -74,7 +74,8 @@ impl<'a> Converter<'a> {
         let is_foreign = self.origin == Origin::Foreign;
         anyhow::ensure!(
             primary == self.volume.node || self.readers.contains(&primary),
-            "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; {}use `{}` first",
+            "node {} cannot hold a copy: it lacks DRBD or free space, is cordoned, or the quorum depends on it; \
+             {}use `{}` first",
             self.volume.node,
             if is_foreign {
                 "convert to local-path, and "
@@ -200,7 +201,8 @@ impl<'a> Converter<'a> {
                 copy = moved(&copy, &node, &self.path.display().to_string())?;
             }
         }
-        // The original comes last: when Longhorn deletes a volume, it also deletes the PersistentVolume that named it last.
+        // The original comes last: when Longhorn deletes a volume, it also deletes the PersistentVolume that named it
+        // last.
         let retained = is_foreign.then(|| foreign::retained(volume));
         Ok([copy].into_iter().chain(retained).collect())
     }

@@ -50,8 +50,8 @@ pub(super) struct LocalImage {
     pub(super) id: String,
     /// In seconds since 1970.
     pub(super) created: Option<i64>,
-    /// Whether it may have come from a registry.
-    pub(super) has_digest: bool,
+    /// Whether it is known to be a registry's image.
+    pub(super) is_pulled: bool,
 }
 
 impl Builder {
@@ -106,7 +106,7 @@ impl Builder {
             builder: self.clone(),
             id: format!("sha256:{}", id.trim_start_matches("sha256:")),
             created: seconds(created),
-            has_digest: true,
+            is_pulled: false,
         })
     }
 

@@ -46,13 +46,19 @@ enum Verdict {
 /// An older image is never taken unasked: the machine may have it from before a move, and the data is newer.
 fn judge(has_build: bool, deployed: Deployed, local: &LocalImage) -> Verdict {
     let is_older = |time: Option<i64>| local.created.zip(time).map(|(own, other)| own < other);
-    match (has_build, deployed) {
+    let is_newer = |time: Option<i64>| {
+        local
+            .created
+            .zip(time)
+            .is_some_and(|(own, other)| own > other)
+    };
+    match (has_build && !local.is_pulled, deployed) {
         (true, Deployed::Nothing) => Verdict::Take,
         (true, Deployed::Build(time)) if is_older(time) != Some(true) => Verdict::Take,
-        (true, Deployed::Import(time)) if is_older(time) == Some(false) => Verdict::Take,
+        (true, Deployed::Import(time)) if is_newer(time) => Verdict::Take,
         (true, Deployed::Build(_) | Deployed::Import(_)) => Verdict::Mention,
         (false, Deployed::Nothing) => Verdict::Ignore,
-        (false, Deployed::Pulled(_)) if local.has_digest => Verdict::Ignore,
+        (false, Deployed::Pulled(_)) if local.is_pulled => Verdict::Ignore,
         (_, Deployed::Build(time) | Deployed::Import(time) | Deployed::Pulled(time)) => {
             if is_older(time) == Some(true) {
                 Verdict::Ignore
@@ -143,11 +149,14 @@ impl Session {
             self.record_versions(&survey.record, project, &images)
                 .await?;
         }
-        let names = Vec::from_iter(images.into_keys()).join(", ");
-        Ok(vec![format!(
-            "Built {names}. `{}` applies that.",
+        // Before the first `up` nothing records the images, and only the project's node looks for them.
+        let up = if survey.record.is_null() && !survey.is_at_home() {
+            command!("sampan compose up --build")
+        } else {
             command!("sampan compose up")
-        )])
+        };
+        let names = Vec::from_iter(images.into_keys()).join(", ");
+        Ok(vec![format!("Built {names}. `{up}` applies that.")])
     }
 
     /// Builds the images of the selected services, and imports them only when all have succeeded.
@@ -239,7 +248,7 @@ impl Session {
                     let way = if has_build {
                         command!("sampan compose up --build")
                     } else {
-                        command!("docker save {}", name)
+                        command!("sudo docker save {}", name)
                             .then(" | ", command!("sampan image import -"))
                     };
                     self.note(&format!(
@@ -279,16 +288,21 @@ impl Session {
         let Some(digest) = &image.digest else {
             return Ok(Some(Deployed::Import(created)));
         };
-        let stored = self
-            .ready_image(node, &format!("{name}@{digest}"), PullPolicy::Never)
-            .await?;
         let is_build = service.pull_policy.as_deref() == Some(BUILT)
-            || stored.is_some_and(|image| image.digest.is_none());
+            || self.is_imported(node, name, digest).await?;
         Ok(Some(if is_build {
             Deployed::Build(created)
         } else {
             Deployed::Pulled(created)
         }))
+    }
+
+    /// Whether this version of an image came from a builder, and not from a registry.
+    pub(super) async fn is_imported(&self, node: &str, name: &str, digest: &str) -> Result<bool> {
+        let stored = self
+            .ready_image(node, &format!("{name}@{digest}"), PullPolicy::Never)
+            .await?;
+        Ok(stored.is_some_and(|image| image.digest.is_none()))
     }
 
     /// Imports a build under its ID, so that the one before it stays for an undo.
@@ -335,19 +349,21 @@ mod tests {
             (Build(None), Take, Mention, Mention),
             (Build(later), Mention, Ignore, Ignore),
             (Import(earlier), Take, Mention, Mention),
+            (Import(Some(2)), Mention, Mention, Mention),
             (Import(None), Mention, Mention, Mention),
             (Import(later), Mention, Ignore, Ignore),
             (Pulled(earlier), Mention, Mention, Ignore),
             (Pulled(later), Ignore, Ignore, Ignore),
         ] {
-            let local = |has_digest| LocalImage {
+            let local = |is_pulled| LocalImage {
                 builder: Builder::Podman,
                 id: String::new(),
                 created: Some(2),
-                has_digest,
+                is_pulled,
             };
             let verdicts = [(true, false), (false, false), (false, true)]
-                .map(|(has_build, has_digest)| judge(has_build, deployed, &local(has_digest)));
+                .map(|(has_build, is_pulled)| judge(has_build, deployed, &local(is_pulled)));
+            assert_eq!(judge(true, deployed, &local(true)), without_if_pulled);
             assert_eq!(
                 verdicts,
                 [with_build, without, without_if_pulled],

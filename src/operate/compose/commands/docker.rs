@@ -399,11 +399,13 @@ impl DockerState {
     /// The image that has this name now.
     pub(super) fn local_image(&self, name: &str) -> Option<LocalImage> {
         let image = self.image(name)?;
+        let mut digests = image.list("RepoDigests").iter().filter_map(Value::as_str);
         Some(LocalImage {
             builder: Builder::Docker(self.socket.clone()?),
             id: image.text("Id").to_owned(),
             created: image["Created"].as_i64(),
-            has_digest: !image.list("RepoDigests").is_empty(),
+            // containerd's image store gives every image its ID as a digest.
+            is_pulled: digests.any(|digest| !digest.ends_with(image.text("Id"))),
         })
     }
 

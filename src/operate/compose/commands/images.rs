@@ -49,6 +49,16 @@ impl Session {
             let recorded = versions::recorded(&survey.record)
                 .get(image.as_str())
                 .copied();
+            // A registry may have a stranger's image under the name of a local build.
+            let mut services = project.services.values();
+            if services
+                .any(|service| service.build.is_some() && service.image.as_ref() == Some(&image))
+                && let Some(digest) = recorded
+                && self.is_imported(node, &image, digest).await?
+            {
+                self.note(&format!("{image}: built locally, so no registry was asked"));
+                continue;
+            }
             let before = match recorded {
                 Some(digest) => Some(digest.to_owned()),
                 None => self.cached_digest(node, &image).await,

@@ -31,6 +31,7 @@ services:
     restart: always
     volumes: ["./data:/data"]
   worker:
+    image: site-worker
     build: {context: app, dockerfile: ../worker.dockerfile}
     restart: always
 "#;
@@ -193,6 +194,8 @@ fn builds_are_updates(host: &Host, setup: &str, build: &str) {
     run("sampan compose up --build");
     has_run("hello 1");
     assert!(!run("sampan compose up --build").contains("snapshot"));
+
+    assert_has(&run("sampan compose pull"), &["site-worker: built locally"]);
 
     let rebuild = format!("echo 2 >app/version; {build} -t site-app --build-arg GREETING=hi app");
     let updated = run(&format!("{rebuild}; sampan compose up"));

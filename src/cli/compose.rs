@@ -77,7 +77,7 @@ fn repeat_project_flags(matches: &ArgMatches) {
 /// Like [`repeat_project_flags`], once the files are read: also with the variables, and for any working directory.
 fn repeat_start(project: &Project) {
     let mut flags = project.start.repeated(&project.name);
-    if flags.flags.is_empty() {
+    if flags.flags.is_empty() && !flags.is_partial {
         flags.name = None;
         flags.directory = None;
     }

@@ -177,6 +177,15 @@ mod tests {
             let record = after_up(&Value::Null, &plain(root), &[], false);
             assert_eq!(printed(&record, root), "cd /app && sudo sampan compose up");
 
+            let mut named = plain(root);
+            named
+                .environment
+                .insert("COMPOSE_PROJECT_NAME".into(), "prod".into());
+            assert_eq!(
+                load(&named).unwrap().project.start.flags,
+                [("-p", "prod".to_owned())]
+            );
+
             let mut options = full(root);
             options.files.push("app/here.yaml".into());
             let start = load(&options).unwrap().project.start;

@@ -39,9 +39,10 @@ pub(super) fn describe(context: &Context, directory: &Path, files: &[PathBuf]) -
     start
         .flags
         .extend(profiles.map(|profile| (PROFILE, profile.clone())));
+    let name = discover::given_name(options, &options.environment);
     start
         .flags
-        .extend(options.project_name.clone().map(|name| ("-p", name)));
+        .extend(name.ok().flatten().map(|name| ("-p", name)));
 
     let regular = files.iter().filter(|file| context.files.contains(file));
     start.files = regular.map(|file| text(file)).collect();

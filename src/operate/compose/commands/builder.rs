@@ -188,11 +188,14 @@ impl Builder {
             ("label", &build.labels),
             ("build-context", &build.additional_contexts),
         ] {
-            arguments.extend(
-                values
-                    .iter()
-                    .map(|(key, value)| format!("--{flag}={key}={value}")),
-            );
+            arguments.extend(values.iter().map(|(key, value)| {
+                // The builder inherits such a value, which other users could read in its arguments.
+                if flag == "build-arg" && std::env::var(key).is_ok_and(|own| own == *value) {
+                    format!("--{flag}={key}")
+                } else {
+                    format!("--{flag}={key}={value}")
+                }
+            }));
         }
         arguments.extend(build.target.iter().map(|stage| format!("--target={stage}")));
         arguments.extend(build.network.iter().map(|mode| format!("--network={mode}")));
@@ -287,6 +290,12 @@ mod tests {
                 format!("--tag=app-web {expected}")
             );
         }
+    }
+
+    #[test]
+    fn a_value_from_the_shell_is_no_argument() {
+        let build = format!("{{args: {{PATH: '{}'}}}}", std::env::var("PATH").unwrap());
+        assert!(arguments(&Builder::Podman, &build).contains("--build-arg=PATH -- "));
     }
 
     #[test]

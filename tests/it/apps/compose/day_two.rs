@@ -46,15 +46,16 @@ CMD ["/bin/busybox", "sh", "-c", "read version </version; echo $GREETING $versio
 
 #[test]
 fn printed_commands_work_from_anywhere_and_dockers_builds_update_a_project() {
-    let host = &Host::start(|_| {});
+    let host = &with_backups();
     printed_commands_repeat_the_start(host);
+    dockers_habits_work_or_are_explained(host);
     builds_are_updates(host, "", "DOCKER_BUILDKIT=0 docker build -q");
 }
 
 #[test]
 #[ignore = "runs with --long"]
 fn buildahs_builds_update_a_project() {
-    let host = &Host::start(|_| {});
+    let host = &with_backups();
     let store = host.scratch.path().join("store");
     let store = store.display();
     let config = format!(
@@ -69,6 +70,25 @@ fn buildahs_builds_update_a_project() {
         host,
         "export CONTAINERS_STORAGE_CONF=$HOME/storage.conf PATH=$HOME/only-buildah;",
         "buildah build -q",
+    );
+}
+
+fn with_backups() -> Host {
+    let host = Host::start(|_| {});
+    host.run("", "sampan backup setup $PWD/backups --max-pause=5m");
+    host
+}
+
+/// `cat` replaces its shell, and so closes the output of the command before it reads.
+fn dockers_habits_work_or_are_explained(host: &Host) {
+    let exec = "sampan compose -p journal exec -T web sh -c 'exec cat >/data/dump'";
+    host.run(
+        "notes",
+        &format!("head -c 4M /dev/urandom >dump; {exec} <dump; cmp dump disk/dump"),
+    );
+    assert_has(
+        &host.refusal("notes", "sampan app logs journal -n 20"),
+        &["--tail"],
     );
 }
 

@@ -1,7 +1,9 @@
 //! Pod admission: checks that a new pod fits on this node. The scheduler may have been wrong, and
 //! pods can be bound without it. Upstream counterpart: `lifecycle/predicate`.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm, Pod};
 use sampan_api::is_extended_resource;
@@ -11,7 +13,7 @@ use crate::cgroup::resources::request;
 use crate::plan::{ResizePending, Verdict};
 use crate::plugins::dra::extended::is_backed;
 use crate::pod;
-use crate::qos::{Amounts, amount};
+use crate::qos::{self, Amounts, amount};
 
 /// The node and the pods already admitted to it.
 pub struct NodeSnapshot<'a> {
@@ -97,6 +99,17 @@ pub fn admit_resize(pod: &Pod, allocatable: &Amounts, others: &[&Pod]) -> Option
     short(&[])
         .map(|s| pending("Infeasible", s))
         .or_else(|| short(others).map(|s| pending("Deferred", s)))
+}
+
+/// Returns the UIDs of pods with a deferred resize, in the order in which they get freed resources:
+/// by priority, then Guaranteed pods first, then by how long each has waited.
+pub fn resize_order(mut deferred: Vec<(&Pod, Instant)>) -> Vec<String> {
+    deferred.sort_by_key(|&(pod, since)| {
+        let priority = pod::spec(pod).priority.unwrap_or(0);
+        (Reverse(priority), qos::class(pod) != qos::GUARANTEED, since)
+    });
+    let uids = deferred.iter().map(|(pod, _)| pod::uid(pod).to_owned());
+    uids.collect()
 }
 
 /// The extended resources among `amounts`.
@@ -313,6 +326,30 @@ mod tests {
         let none = pod("0");
         let full = [&none, &none, &none];
         assert_eq!(reason(&none, &full).unwrap().0, "OutOfpods");
+    }
+
+    #[test]
+    fn deferred_resizes_go_by_priority_then_class_then_age() {
+        let start = Instant::now();
+        let waiting = [
+            ("newer", 0, qos::BURSTABLE, 2),
+            ("guaranteed", 0, qos::GUARANTEED, 3),
+            ("unimportant", -1, qos::GUARANTEED, 0),
+            ("older", 0, qos::BURSTABLE, 1),
+            ("important", 1000, qos::BURSTABLE, 4),
+        ]
+        .map(|(uid, priority, class, seconds)| {
+            let mut pod = pod_of(json!({"containers": [], "priority": priority}));
+            pod.metadata.uid = Some(uid.to_owned());
+            pod.status = serde_json::from_value(json!({"qosClass": class})).unwrap();
+            (pod, start + std::time::Duration::from_secs(seconds))
+        });
+
+        let order = resize_order(waiting.iter().map(|(pod, since)| (pod, *since)).collect());
+        assert_eq!(
+            order,
+            ["important", "guaranteed", "older", "newer", "unimportant"]
+        );
     }
 
     #[test]

@@ -30,7 +30,7 @@ use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// Delay before restarting a failed worker, to avoid a hot loop.
@@ -137,8 +137,8 @@ struct WorkerHandle {
     /// The pod was deleted from the API.
     is_gone: bool,
     is_evicted: bool,
-    /// Its resize is waiting for admission, or for free capacity.
-    is_deferred: bool,
+    /// Since when its resize has been waiting for admission, or for free capacity.
+    deferred_since: Option<Instant>,
 }
 
 impl Manager {
@@ -409,9 +409,10 @@ impl Manager {
     }
 
     /// Runs admission for an in-place resize, and sends the pod with the result to its worker.
-    fn judge_resize(&mut self, uid: &str) {
+    /// Returns whether the resize was granted.
+    fn judge_resize(&mut self, uid: &str) -> bool {
         let Some(running) = self.workers.get(uid) else {
-            return;
+            return false;
         };
         let others = self.others(uid);
         let pending = admission::admit_resize(
@@ -421,28 +422,33 @@ impl Manager {
         );
         let is_deferred = pending.as_ref().is_some_and(|p| p.reason == "Deferred");
         let Some(running) = self.workers.get_mut(uid) else {
-            return;
+            return false;
         };
-        running.is_deferred = is_deferred;
-        if pending.is_none() {
+        let since = running.deferred_since.unwrap_or_else(Instant::now);
+        running.deferred_since = is_deferred.then_some(since);
+        let is_granted = pending.is_none();
+        if is_granted {
             running.allocated = Arc::clone(&running.pod);
         }
         running.mailbox.put(|mail| {
             mail.pod = Some(Arc::clone(&running.pod));
             mail.resize = Some((Allocation::of_spec(&running.allocated), pending));
         });
+        is_granted
     }
 
     /// Retries deferred resizes after a pod has freed its resources.
     fn judge_deferred(&mut self) {
-        let deferred: Vec<String> = self
-            .workers
-            .iter()
-            .filter(|(_, running)| running.is_deferred)
-            .map(|(uid, _)| uid.clone())
-            .collect();
-        for uid in deferred {
-            self.judge_resize(&uid);
+        // A granted resize may lower another of its requests, which can let an earlier one fit.
+        loop {
+            let deferred = self
+                .workers
+                .values()
+                .filter_map(|running| Some((&*running.pod, running.deferred_since?)));
+            let order = admission::resize_order(deferred.collect());
+            if !order.iter().any(|uid| self.judge_resize(uid)) {
+                return;
+            }
         }
     }
 
@@ -532,7 +538,7 @@ impl Manager {
             was_refused,
             is_gone,
             is_evicted: false,
-            is_deferred: before_resize.is_some(),
+            deferred_since: before_resize.is_some().then(Instant::now),
         };
         self.workers.insert(uid.clone(), running);
         let (shutdown, notes) = (self.shutdown.clone(), Arc::clone(&self.notes));
@@ -590,6 +596,39 @@ mod tests {
             watch::channel(Vec::new()).0,
             Shutdown::new(),
         )
+    }
+
+    #[tokio::test]
+    async fn a_granted_resize_frees_resources_for_one_that_waited_longer() {
+        let mut manager = manager();
+        let allocatable = &manager.context.downward_api.allocatable;
+        let tenth = |name| crate::qos::amount(Some(allocatable), name).milli_value() / 10;
+        let (cpu, memory) = (tenth("cpu"), tenth("memory") / 1000);
+        let pod = |uid: &str, cpu_tenths: i64, memory_tenths: i64| {
+            let requests = serde_json::json!({
+                "cpu": format!("{}m", cpu * cpu_tenths),
+                "memory": (memory * memory_tenths).to_string(),
+            });
+            let mut pod = crate::fixture::pod_of(
+                serde_json::json!({"containers": [{"name": "a", "resources": {"requests": requests}}]}),
+            );
+            pod.metadata.uid = Some(uid.to_owned());
+            Arc::new(pod)
+        };
+        manager.apply(pod("leaves", 5, 1));
+        manager.apply(pod("first", 1, 1));
+        manager.apply(pod("second", 1, 6));
+
+        // The first needs the memory of the second, which needs the CPU of the pod that leaves.
+        manager.apply(pod("first", 1, 8));
+        manager.apply(pod("second", 8, 1));
+        let is_deferred = |manager: &Manager| {
+            ["first", "second"].map(|uid| manager.workers[uid].deferred_since.is_some())
+        };
+        assert_eq!(is_deferred(&manager), [true, true]);
+
+        manager.handle(ManagerMessage::Gone(pod("leaves", 5, 1)));
+        assert_eq!(is_deferred(&manager), [false, false]);
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ use sampan_volumes_backup_core::plan::namespace::{Phase, SavedNamespace};
 use sampan_volumes_backup_core::task::Extent;
 use serde_json::json;
 
+use super::observe::lacks_owners;
 use super::steps::{ClaimData, Facts, ReturnStep, questions, steps};
 use crate::create::NewClaim;
 use crate::operation::model::{Command, Data, Place, World, interrupt_everywhere};
@@ -272,4 +273,29 @@ fn a_return_that_can_create_nothing_changes_nothing() {
     facts.claims.clear();
     facts.errors.push("the repository is down".to_owned());
     assert_eq!(names(&steps(&facts)), "");
+}
+
+#[test]
+fn a_return_that_was_killed_after_its_last_object_still_sets_owners_and_files() {
+    let command = Return::new();
+    let mut facts = Facts {
+        unowned: vec![&command.0.objects[1]],
+        ..Facts::default()
+    };
+    assert_eq!(names(&steps(&facts)), "");
+    facts.has_record = true;
+    let steps = steps(&facts);
+    assert_eq!(names(&steps), "owners nested-files release");
+    assert!(matches!(&steps[0], ReturnStep::SetOwners(objects) if objects.len() == 1));
+}
+
+#[test]
+fn only_a_new_object_without_any_owner_lacks_its_owners() {
+    let owned =
+        |uid: &str| json!({"metadata": {"uid": uid, "ownerReferences": [{"uid": "owner"}]}});
+    let bare = |uid: &str| json!({"metadata": {"uid": uid}});
+    assert!(lacks_owners(&bare("new"), &owned("old")));
+    assert!(!lacks_owners(&bare("old"), &owned("old")));
+    assert!(!lacks_owners(&owned("new"), &owned("old")));
+    assert!(!lacks_owners(&bare("new"), &bare("old")));
 }

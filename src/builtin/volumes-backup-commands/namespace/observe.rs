@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_api::json::Json as _;
-use sampan_api::meta::text;
+use sampan_api::meta::{items, text};
 use sampan_client::volume_claims::SELECTED_NODE;
 use sampan_client::{Client, ObjectKey, Resource as _};
 use sampan_message::{Title, command};
@@ -16,6 +16,7 @@ use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_repository::config::Config;
 use sampan_volumes_backup_repository::restic::Restic;
+use serde_json::Value;
 
 use super::objects::{Uids, can_bind, key_of, read_object};
 use super::steps::{ClaimData, Facts};
@@ -31,12 +32,9 @@ pub(super) async fn observe<'a>(
     saved: &'a SavedNamespace,
     snapshots: &[Snapshot],
 ) -> anyhow::Result<(Facts<'a>, Uids)> {
-    let (missing, uids) = missing_objects(cluster, dialog, saved).await?;
-    let mut facts = Facts {
-        version_changes: version_changes(&cluster.client, saved, &missing, snapshots).await,
-        missing,
-        ..Facts::default()
-    };
+    let (mut facts, uids) = missing_objects(cluster, dialog, saved).await?;
+    facts.version_changes =
+        version_changes(&cluster.client, saved, &facts.missing, snapshots).await;
 
     let mut lost = Vec::new();
     for claim in facts
@@ -76,8 +74,8 @@ async fn missing_objects<'a>(
     cluster: &Cluster,
     dialog: &Dialog,
     saved: &'a SavedNamespace,
-) -> anyhow::Result<(Vec<&'a SavedObject>, Uids)> {
-    let (mut missing, mut uids) = (Vec::new(), Uids::new());
+) -> anyhow::Result<(Facts<'a>, Uids)> {
+    let (mut missing, mut unowned, mut uids) = (Vec::new(), Vec::new(), Uids::new());
     for object in &saved.objects {
         let Some(present) = read_object(&cluster.client, object, &mut uids).await? else {
             missing.push(object);
@@ -89,6 +87,8 @@ async fn missing_objects<'a>(
             object.title()
         );
         if object.phase != Phase::Claim {
+            // A claim may have other data by now, which an owner's deletion would take along.
+            unowned.extend(lacks_owners(&present, &object.saved).then_some(object));
             continue;
         }
         let (namespace, name) = (&saved.name, object.name());
@@ -102,7 +102,22 @@ async fn missing_objects<'a>(
             ));
         }
     }
-    Ok((missing, uids))
+    Ok((
+        Facts {
+            missing,
+            unowned,
+            ..Facts::default()
+        },
+        uids,
+    ))
+}
+
+/// Whether `present` is another object than `saved`, and has no owner although that had one.
+pub(super) fn lacks_owners(present: &Value, saved: &Value) -> bool {
+    let has_owner = |object: &Value| !items(object, &["metadata", "ownerReferences"]).is_empty();
+    present["metadata"]["uid"] != saved["metadata"]["uid"]
+        && has_owner(saved)
+        && !has_owner(present)
 }
 
 /// A sentence for each container of the `missing` workloads that would not get the version which its claim's last snapshot records.

@@ -39,6 +39,8 @@ impl ClaimData {
 pub(super) struct Facts<'a> {
     /// In the order of their phases.
     pub(super) missing: Vec<&'a SavedObject>,
+    /// The objects that were created again, and lack the owners that they had.
+    pub(super) unowned: Vec<&'a SavedObject>,
     /// The missing claims that can be created.
     pub(super) claims: Vec<(&'a SavedObject, ClaimData)>,
     /// Why the others cannot.
@@ -161,9 +163,11 @@ pub(super) fn steps<'a>(facts: &'a Facts<'a>) -> Vec<ReturnStep<'a>> {
         }
         steps.push(ReturnStep::Adopt(phase, objects.to_vec()));
     }
+    // Without an interrupted run, someone else has created those that exist.
+    let unowned = facts.unowned.iter().filter(|_| facts.has_record);
     steps.extend([
         ReturnStep::RecordCreated(facts.missing.clone()),
-        ReturnStep::SetOwners(facts.missing.clone()),
+        ReturnStep::SetOwners(facts.missing.iter().chain(unowned).copied().collect()),
         ReturnStep::RestoreNestedFiles,
         ReturnStep::Release,
         ReturnStep::Snapshot,
@@ -172,7 +176,14 @@ pub(super) fn steps<'a>(facts: &'a Facts<'a>) -> Vec<ReturnStep<'a>> {
         steps.retain(|step| !step.is_blocked_by(Phase::Claim));
     }
     if steps.iter().all(|step| step.created().is_empty()) {
-        steps.retain(|step| facts.has_record && matches!(step, ReturnStep::Release));
+        // The owner has agreed to these before the interruption.
+        steps.retain(|step| {
+            facts.has_record
+                && matches!(
+                    step,
+                    ReturnStep::SetOwners(_) | ReturnStep::RestoreNestedFiles | ReturnStep::Release
+                )
+        });
     }
     steps
 }

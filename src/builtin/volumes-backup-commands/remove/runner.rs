@@ -143,3 +143,41 @@ impl Journal for OptionalJournal<'_> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use sampan_client::testing::FakeServer;
+
+    use super::*;
+    use crate::operation::Operation;
+    use crate::restore::model::dialog;
+
+    #[tokio::test]
+    async fn a_record_that_cannot_be_written_is_tried_once_and_stops_nothing() {
+        let (server, dialog) = (FakeServer::new(), dialog());
+        let holds = Holds::new(server.client(), dialog.clone());
+        let checkpoint = Checkpoint {
+            operation: Operation::Remove {
+                namespace: "home".to_owned(),
+                app: "blog".to_owned(),
+            },
+            finished: Vec::new(),
+            begun: None,
+        };
+        // The record of another command makes the write fail.
+        let (mut other, mut hold) = (Hold::default(), Hold::default());
+        holds
+            .write(&mut other, checkpoint.clone(), false)
+            .await
+            .unwrap();
+        let journal = OptionalJournal::new(&holds, &dialog);
+        let Ok(()) = journal.write(&mut hold, checkpoint.clone(), false).await;
+        assert!(!hold.exists());
+
+        holds.release(&mut other).await.unwrap();
+        let Ok(()) = journal.write(&mut hold, checkpoint, false).await;
+        assert!(!hold.exists());
+    }
+}

@@ -10,16 +10,15 @@ use anyhow::Context as _;
 use sampan_client::ObjectKey;
 use sampan_message::Title;
 use sampan_volumes::claim_name;
-use sampan_volumes_backup_core::plan::source::Copies;
 
 use crate::choice::describe_rivals;
 use crate::create::NewClaim;
 use crate::hold::Hold;
 use crate::operation::execute;
-use crate::{Admin, AppContents, Dialog, RestoredVolume, Selection};
+use crate::{Admin, AppContents, RestoredVolume, Selection};
 use observe::{copies, observe};
 use run::Restorer;
-use steps::RestoreStep;
+use steps::{Facts, RestoreStep};
 
 /// The arguments of a restore.
 pub struct VolumeRestore<'a> {
@@ -53,14 +52,32 @@ pub async fn restore(
     } = admin;
     let copies = copies(cluster, tasks, dialog, request.claims, request.selection).await?;
     let mut hold = holds.open(request.claims).await?;
-    name_alternatives(dialog, &copies, request.claims, request.selection);
-    let facts = match observe(cluster, tasks, dialog, request, copies, hold.exists()).await {
+    let name_others = |facts: &Facts| {
+        for line in steps::alternatives(request.claims, request.selection, facts) {
+            dialog.note(&format!("note: {line}"));
+        }
+    };
+    let facts = match observe(
+        cluster,
+        tasks,
+        dialog,
+        request,
+        copies.clone(),
+        hold.exists(),
+    )
+    .await
+    {
         Ok(facts) => facts,
         Err(refusal) => {
+            name_others(&Facts {
+                copies,
+                ..Facts::default()
+            });
             holds.offer_to_end(&mut hold).await;
             return Err(refusal);
         }
     };
+    name_others(&facts);
 
     let plan = steps::plan(request, &facts, hold.checkpoint());
     let mut restorer = Restorer::new(admin, &facts.copies, request.app);
@@ -94,7 +111,7 @@ pub async fn restore(
 
     // The progress lines have buried these notes by now, and the newest copy may have been an empty one.
     if !restorer.placed.is_empty() {
-        name_alternatives(dialog, &facts.copies, request.claims, request.selection);
+        name_others(&facts);
     }
     Ok((
         restorer.placed,
@@ -133,7 +150,14 @@ pub async fn restore_to(
             ));
         }
     }
-    name_alternatives(dialog, &copies, claims, selection);
+    let facts = Facts {
+        copies,
+        ..Facts::default()
+    };
+    for line in steps::alternatives(claims, selection, &facts) {
+        dialog.note(&format!("note: {line}"));
+    }
+    let copies = facts.copies;
     let chosen = copies.choose(source, selection)?;
     if selection.is_newest() {
         for line in describe_rivals(dialog, &copies, source, &chosen, None) {
@@ -152,21 +176,4 @@ pub async fn restore_to(
         .placed
         .pop()
         .with_context(|| restorer.errors.join("\n"))
-}
-
-fn name_alternatives(
-    dialog: &Dialog,
-    copies: &Copies,
-    claims: &[ObjectKey],
-    selection: &Selection,
-) {
-    for claim in claims {
-        let chosen = copies.choose(claim, selection).ok();
-        if chosen.is_some() && (selection.id.is_some() || selection.trashed.is_some()) {
-            continue;
-        }
-        for line in copies.alternatives(claim, chosen.as_ref()) {
-            dialog.note(&format!("note: {line}"));
-        }
-    }
 }

@@ -18,7 +18,7 @@ use sampan_volumes_backup_core::task::{Extent, Progress};
 use serde_json::json;
 
 use super::VolumeRestore;
-use super::steps::{Facts, RestoreStep, plan, plan_copy, questions};
+use super::steps::{Facts, RestoreStep, alternatives, plan, plan_copy, questions};
 use crate::app_move::model::Move;
 use crate::create::{CreateStep, NewClaim};
 use crate::operation::model::{Command, Data, Killed, Place, World, interrupt_everywhere};
@@ -500,4 +500,26 @@ fn only_a_restore_whose_pods_are_still_held_continues_with_their_release() {
         ),
         "cancel/db"
     );
+}
+
+#[test]
+fn the_snapshot_that_is_restored_is_not_named_as_another_copy() {
+    let restore = Restore::of(&["db"]);
+    let mut facts = restore.observe(&world(&["db"]));
+    let [earlier, fresh] = ["earlier", "fresh"].map(|name| Snapshot {
+        id: name.to_owned(),
+        host: format!("{NAMESPACE}/db"),
+        volume: name.to_owned(),
+        consistency: sampan_types::backup::Consistency::Frozen,
+        ..Snapshot::default()
+    });
+    facts.copies.snapshots = vec![earlier.clone(), fresh.clone()];
+    for (chosen, other) in [(earlier, "fresh"), (fresh, "earlier")] {
+        facts.replaced[0].1 = Source::whole(chosen);
+        let lines = alternatives(&restore.claims, &restore.selection, &facts);
+        assert!(
+            matches!(&lines[..], [line] if line.ends_with(other)),
+            "{lines:?}"
+        );
+    }
 }

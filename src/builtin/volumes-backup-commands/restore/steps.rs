@@ -14,7 +14,7 @@ use crate::create::{CreateStep, NewClaim};
 use crate::hold::pods::Jobs;
 use crate::operation::{Checkpoint, Effect, Operation, Plan, RELEASE, Repeat, Step};
 use crate::replace::node_left_behind;
-use crate::{AppContents, Dialog};
+use crate::{AppContents, Dialog, Selection};
 
 /// What was observed before the question.
 #[derive(Default)]
@@ -304,4 +304,27 @@ pub(super) fn questions(
         ));
     }
     questions
+}
+
+/// One line for each copy that these claims do not get, unless the owner has named one.
+pub(super) fn alternatives(
+    claims: &[ObjectKey],
+    selection: &Selection,
+    facts: &Facts,
+) -> Vec<String> {
+    let is_named = selection.id.is_some() || selection.trashed.is_some();
+    let mut lines = Vec::new();
+    for claim in claims {
+        // The choice for an existing claim also depends on its volume.
+        let replaced = facts
+            .replaced
+            .iter()
+            .find(|(volume, _)| volume.claim == *claim);
+        let proposed = facts.copies.choose(claim, selection).ok();
+        let chosen = replaced.map(|(_, source)| source).or(proposed.as_ref());
+        if chosen.is_none() || !is_named {
+            lines.extend(facts.copies.alternatives(claim, chosen));
+        }
+    }
+    lines
 }

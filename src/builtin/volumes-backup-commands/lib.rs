@@ -7,6 +7,7 @@ mod app_move;
 mod backup;
 mod choice;
 mod cluster;
+mod consent;
 mod create;
 mod database;
 mod dialog;

@@ -15,7 +15,7 @@ use crate::choice::describe_rivals;
 use crate::create::NewClaim;
 use crate::hold::Hold;
 use crate::operation::execute;
-use crate::{Admin, AppContents, RestoredVolume, Selection};
+use crate::{Admin, AppContents, RestoredVolume, Selection, consent};
 use observe::{copies, observe};
 use run::Restorer;
 use steps::{Facts, RestoreStep};
@@ -102,7 +102,10 @@ pub async fn restore(
         );
     }
     let confirmed = plan
-        .confirm(|steps| dialog.ask_all(steps::questions(steps, request, &facts, dialog)))
+        .confirm(|steps| {
+            let questions = steps::questions(steps, request, &facts, dialog);
+            consent::ask(holds, dialog, &mut hold, questions)
+        })
         .await?;
     hold.add_claims(&Vec::from_iter(
         facts.replaced.iter().map(|(volume, _)| volume.clone()),

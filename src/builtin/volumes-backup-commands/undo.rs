@@ -24,9 +24,9 @@ use sampan_message::{Command, Title, command};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::update::undo::{UndoPlan, UpdateChoice};
 
-use crate::Admin;
 use crate::hold::Hold;
 use crate::operation::{Confirmed, Plan, execute};
+use crate::{Admin, consent};
 use decision::Decision;
 use observe::{claims_of_subject, observe_undo};
 use runner::UndoRunner;
@@ -92,7 +92,10 @@ pub async fn confirm_undo(
     volumes.retain(|volume| plan.updates.contains_key(&volume.claim.name));
     warnings.iter().for_each(|warning| dialog.note(warning));
     let steps = plan_steps(request, &plan, &volumes, earlier)
-        .confirm(|steps| dialog.ask(question::render(request, steps, &facts)))
+        .confirm(|steps| {
+            let question = question::render(request, steps, &facts);
+            consent::ask(holds, dialog, &mut hold, vec![question])
+        })
         .await?;
     hold.add_claims(&volumes);
     Ok(Some(ConfirmedUndo {
@@ -132,12 +135,17 @@ async fn resume_undo(
     admin: &Admin,
     request: &UndoRequest,
     plan: UndoPlan,
-    hold: Hold,
+    mut hold: Hold,
 ) -> anyhow::Result<ConfirmedUndo> {
     let Admin {
-        cluster, dialog, ..
+        cluster,
+        holds,
+        dialog,
+        ..
     } = admin;
     dialog.note("an interrupted undo has begun to exchange the data, so it is finished first");
+    // Until then a PersistentVolume may be missing, and a failure would not say that the Pods stay stopped.
+    holds.take_over(&mut hold).await?;
 
     let mut summary = format!("The interrupted undo is finished. {}", plan.summary());
     let mut volumes = Vec::new();

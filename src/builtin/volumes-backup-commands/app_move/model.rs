@@ -238,6 +238,27 @@ fn the_move_of_volumes_survives_every_interruption() {
 }
 
 #[test]
+fn a_move_that_was_killed_after_its_switch_still_backs_up_the_cluster() {
+    let (plan, sources) = (AppMove::default(), sources(&[]));
+    for is_committed in [true, false] {
+        let left = steps(&Scope {
+            plan: &plan,
+            held: &[],
+            sources: &sources,
+            is_project: false,
+            has_work: false,
+            files: None,
+            has_single_files: false,
+            is_committed,
+        });
+        assert_eq!(
+            matches!(left.last(), Some(AppStep::BackUpCluster)),
+            is_committed
+        );
+    }
+}
+
+#[test]
 fn only_the_same_move_may_replace_files_at_the_destination() {
     let committed = |operation, is_held: bool| {
         let mut world = project();

@@ -137,7 +137,11 @@ pub(super) fn steps<'a>(scope: &Scope<'a>) -> Vec<AppStep<'a>> {
     steps.push(AppStep::AwaitArrival);
     if scope.has_work {
         steps.extend(scope.is_project.then_some(AppStep::TidyFiles));
-        steps.extend([AppStep::BackUpVolumes, AppStep::BackUpCluster]);
+        steps.push(AppStep::BackUpVolumes);
+    }
+    // An interrupted run may have switched all volumes, while the cluster's last backup has them on the old node.
+    if scope.has_work || scope.is_committed {
+        steps.push(AppStep::BackUpCluster);
     }
     steps
 }

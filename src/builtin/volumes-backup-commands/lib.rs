@@ -18,7 +18,7 @@ mod import;
 mod install;
 mod namespace;
 mod node;
-pub mod operation;
+mod operation;
 mod pod_security;
 mod project_files;
 mod protect;

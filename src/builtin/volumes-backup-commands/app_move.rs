@@ -117,7 +117,7 @@ pub async fn move_app(
         holds,
         dialog,
     } = admin;
-    let mut hold = holds.open(&app.claim_keys()).await?;
+    let mut hold = holds.open_to_move(&app.claim_keys()).await?;
     let observed = async {
         let journey = observe_move(cluster, tasks, app, request, &hold).await?;
         anyhow::Ok((check_move(cluster, tasks, dialog, &journey).await?, journey))

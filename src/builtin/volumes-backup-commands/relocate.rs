@@ -61,7 +61,7 @@ pub async fn relocate(
         .get_opt::<Node>(None, to)
         .await?
         .with_context(|| format!("there is no node {to}"))?;
-    let mut hold = holds.open(std::slice::from_ref(claim)).await?;
+    let mut hold = holds.open_to_move(std::slice::from_ref(claim)).await?;
     let observed = observe(admin, claim, &target, selection, &hold, app).await;
     if observed.is_err() {
         holds.offer_to_end(&mut hold).await;

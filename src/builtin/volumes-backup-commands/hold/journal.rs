@@ -13,7 +13,9 @@ use crate::operation::legacy::{self, OldHold};
 use crate::operation::{Checkpoint, Journal, Operation};
 
 const GIVE_UP_UNDO: &str = "An undo of this claim was interrupted. \
-    Unless you run it again, the images may not fit the data. Give it up?";
+    Unless you run it again, the images may not fit the data, nor one volume another. Give it up?";
+const GIVE_UP_RESTORE: &str = "A restore of this claim was interrupted while it replaced the data. \
+    Unless you run it again, the app may start on a mix of restored and present data. Give it up?";
 const END_HOLD: &str = "Another command has stopped these Pods, and has replaced no data. \
     It was interrupted, or still runs. End it?";
 
@@ -32,10 +34,34 @@ impl Holds {
     /// It writes only if that command was replacing PersistentVolumes. The owner has agreed to that, and until it is
     /// finished, the claims cannot be observed.
     pub(crate) async fn open(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
+        self.open_to_replace(claims, claims).await
+    }
+
+    /// Like [`Self::open`], for a command that takes the data as it finds it, and then lets the Pods start on that.
+    pub(crate) async fn open_to_move(&self, claims: &[ObjectKey]) -> Result<Hold, HoldError> {
+        self.open_to_replace(claims, &[]).await
+    }
+
+    /// Asks first if the command would release half-exchanged data. It gives the `replaced` claims other data.
+    async fn open_to_replace(
+        &self,
+        claims: &[ObjectKey],
+        replaced: &[ObjectKey],
+    ) -> Result<Hold, HoldError> {
         let mut hold = self.find_hold(claims).await?;
-        if hold.record.undo.is_some() && !hold.checkpoint().is_some_and(Checkpoint::is_releasing) {
-            // It cannot be finished if its node has died.
-            let answer = self.dialog.ask(GIVE_UP_UNDO.to_owned()).await;
+        let keeps_half_restored_data = hold.operation() == Some(&Operation::Restore)
+            && hold.is_committed()
+            && hold.claims().any(|claim| !replaced.contains(&claim));
+        let question = if hold.checkpoint().is_some_and(Checkpoint::is_releasing) {
+            None
+        } else if hold.record.undo.is_some() {
+            Some(GIVE_UP_UNDO)
+        } else {
+            keeps_half_restored_data.then_some(GIVE_UP_RESTORE)
+        };
+        if let Some(question) = question {
+            // No refusal, because that command cannot be finished if its node has died.
+            let answer = self.dialog.ask(question.to_owned()).await;
             answer.map_err(HoldError::Declined)?;
         }
         if !hold.record.replacements.is_empty() {
@@ -60,7 +86,7 @@ impl Holds {
     }
 
     /// The record of an operation that holds no claim, if it was interrupted; or else an empty one.
-    pub async fn open_for(&self, operation: &Operation) -> Result<Hold, HoldError> {
+    pub(crate) async fn open_for(&self, operation: &Operation) -> Result<Hold, HoldError> {
         for (header, config) in self.stored().await? {
             if header.format == FORMAT && header.claims.is_empty() {
                 let hold = parse(config)?;

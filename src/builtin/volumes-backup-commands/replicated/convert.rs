@@ -69,7 +69,7 @@ async fn convert(
     consent: Consent,
 ) -> anyhow::Result<Vec<RestoredVolume>> {
     let Admin { holds, dialog, .. } = admin;
-    let mut hold = holds.open(std::slice::from_ref(claim)).await?;
+    let mut hold = holds.open_to_move(std::slice::from_ref(claim)).await?;
     let observed = observe(admin, claim, request).await;
     if observed.is_err() {
         holds.offer_to_end(&mut hold).await;

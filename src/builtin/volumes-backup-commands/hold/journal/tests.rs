@@ -177,6 +177,40 @@ async fn a_hold_is_ended_only_with_consent_and_before_its_commit() {
 }
 
 #[tokio::test]
+async fn a_move_takes_half_restored_data_only_with_consent() {
+    for (begun, is_committed, asks) in [
+        ("install/db/1", true, true),
+        ("stop", false, false),
+        ("release", true, false),
+    ] {
+        let mut record = format_4();
+        record["checkpoint"]["operation"] = json!(Operation::Restore);
+        record["checkpoint"]["begun"] = begun.into();
+        record["isCommitted"] = is_committed.into();
+        let server = cluster_with(&record).await;
+        let declined = holds(&server, false).open_to_move(&claims()).await;
+        assert_eq!(matches!(declined, Err(HoldError::Declined(_))), asks);
+        assert!(holds(&server, true).open_to_move(&claims()).await.is_ok());
+        assert_eq!(server.writes(), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_restore_is_finished_without_a_question_only_with_all_its_claims() {
+    let mut record = format_4();
+    record["checkpoint"]["operation"] = json!(Operation::Restore);
+    record["claims"] = json!(["db", "files"]);
+    let server = cluster_with(&record).await;
+    let holds = holds(&server, false);
+    let all = ["db", "files"].map(|name| ObjectKey::new("home", name));
+    assert!(holds.open(&all).await.is_ok());
+    assert!(matches!(
+        holds.open(&all[..1]).await,
+        Err(HoldError::Declined(_))
+    ));
+}
+
+#[tokio::test]
 async fn a_record_without_claims_is_found_by_its_operation() {
     let server = FakeServer::new();
     let holds = holds(&server, true);

@@ -170,7 +170,7 @@ fn printed_commands_repeat_the_start(host: &Host) {
 
     let plain = host.run(
         "notes",
-        &pasted("", "sampan compose -p journal up --dry-run"),
+        &pasted("", "sampan compose -p journal --profile tools up --dry-run"),
     );
     assert_has(
         &plain,

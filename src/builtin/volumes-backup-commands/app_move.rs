@@ -36,7 +36,7 @@ use crate::relocate::runner::Mover;
 use crate::relocate::steps::{MoveStep, loss};
 use crate::relocate::{choice_questions, loss_question};
 use crate::stop::check_can_hold;
-use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks};
+use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks, consent};
 use checks::{check_destination, check_files_are_recorded, check_other_users, plan_move};
 use runner::AppMover;
 use steps::{AppStep, Scope};
@@ -150,7 +150,14 @@ pub async fn move_app(
         to: request.to.clone(),
     };
     let confirmed = Plan::new(operation, steps, hold.checkpoint())
-        .confirm(|steps| dialog.ask_all(questions(dialog, steps, &journey, &findings)))
+        .confirm(|steps| {
+            consent::ask(
+                holds,
+                dialog,
+                &mut hold,
+                questions(dialog, steps, &journey, &findings),
+            )
+        })
         .await
         .context(NOT_MOVED)?;
 

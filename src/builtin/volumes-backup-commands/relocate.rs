@@ -25,7 +25,9 @@ use crate::hold::{Hold, authored};
 use crate::operation::{Operation, Plan, execute};
 use crate::stop::check_can_hold;
 use crate::users::describe_other_users;
-use crate::{Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks, destination};
+use crate::{
+    Admin, AppContents, Cluster, Dialog, RestoredVolume, Selection, Tasks, consent, destination,
+};
 use runner::Mover;
 use steps::MoveStep;
 
@@ -71,7 +73,14 @@ pub async fn relocate(
     let steps = steps::volume_move(&found.volumes, found.sources.as_ref());
     let operation = Operation::MoveVolume { to: to.to_owned() };
     let confirmed = Plan::new(operation, steps, hold.checkpoint())
-        .confirm(|steps| dialog.ask_all(questions(dialog, steps, &found, to, selection, app)))
+        .confirm(|steps| {
+            consent::ask(
+                holds,
+                dialog,
+                &mut hold,
+                questions(dialog, steps, &found, to, selection, app),
+            )
+        })
         .await?;
 
     let command = format!(

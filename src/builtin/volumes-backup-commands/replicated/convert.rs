@@ -15,7 +15,7 @@ use super::spec_for;
 use crate::import::foreign_volume_of;
 use crate::operation::{Operation, Plan, execute};
 use crate::stop::check_can_hold;
-use crate::{Admin, RestoredVolume};
+use crate::{Admin, RestoredVolume, consent};
 use runner::Converter;
 use steps::{ConvertStep, Origin, Target, copied_to, steps};
 
@@ -81,7 +81,7 @@ async fn convert(
     let confirmed = plan
         .confirm(|steps| {
             let question = question(steps, &original.volume).filter(|_| consent == Consent::Ask);
-            dialog.ask_all(Vec::from_iter(question))
+            consent::ask(holds, dialog, &mut hold, Vec::from_iter(question))
         })
         .await?;
 

@@ -48,6 +48,8 @@ class Kubelets:
         self.stalled: set[str] = set()
         # Running Pods whose probe fails, by UID.
         self.unready: set[str] = set()
+        # Pods that keep running once they are deleted, until `stop_lingering`, by UID.
+        self.lingering: set[str] = set()
         self.pods: dict[str, Json] = {}
         self.addresses = itertools.count(1)
         # One Pod always goes to the same worker, so its writes are in order.
@@ -82,6 +84,10 @@ class Kubelets:
         self.unready ^= {pod["metadata"]["uid"]}
         self.enqueue(pod)
 
+    def stop_lingering(self, pod: Json) -> None:
+        self.lingering.discard(pod["metadata"]["uid"])
+        self.enqueue(pod)
+
     def on_pod(self, pod: Json, deleted: bool) -> None:
         if deleted:
             self.pods.pop(pod["metadata"]["uid"], None)
@@ -110,6 +116,8 @@ class Kubelets:
     def sync(self, pod: Json) -> None:
         metadata = pod["metadata"]
         if "deletionTimestamp" in metadata:
+            if metadata["uid"] in self.lingering:
+                return
             # Only a finalizer leaves anyone the time to read the last status.
             if metadata.get("finalizers") and not has_ended(pod):
                 self.end(pod, exit_code=143)
@@ -133,9 +141,10 @@ class Kubelets:
     def end(self, pod: Json, exit_code: int) -> None:
         self.write(pod, "uid", final_status(pod, exit_code))
 
-    def end_containers(self, pod: Json) -> None:
-        """Leaves the phase alone. Whoever fails the Pod later then starts no back-off of its Job."""
-        self.write(pod, "uid", {"containerStatuses": final_status(pod, 137)["containerStatuses"]})
+    def end_containers(self, pod: Json, backs_off: bool = False) -> None:
+        """Leaves the phase alone. Whoever fails the Pod later then starts no back-off of its Job, or an endless one."""
+        status = final_status(pod, 137, -FINISHED_SECONDS_AGO if backs_off else FINISHED_SECONDS_AGO)
+        self.write(pod, "uid", {"containerStatuses": status["containerStatuses"]})
 
     def write(self, pod: Json, precondition: str, status: Json) -> None:
         patch = {"metadata": {precondition: pod["metadata"][precondition]}, "status": status}
@@ -163,8 +172,8 @@ def node_condition(ready: bool) -> Json:
     return {"type": "Ready", "status": str(ready), "lastHeartbeatTime": now, "lastTransitionTime": now}
 
 
-def final_status(pod: Json, exit_code: int) -> Json:
-    since = timestamp(FINISHED_SECONDS_AGO)
+def final_status(pod: Json, exit_code: int, seconds_ago: int = FINISHED_SECONDS_AGO) -> Json:
+    since = timestamp(seconds_ago)
     state = {"terminated": {"exitCode": exit_code, "startedAt": since, "finishedAt": since}}
     return pod_status(pod, "Failed" if exit_code else "Succeeded", False, since, state)
 

@@ -9,7 +9,7 @@ from kubelets import Kubelets, has_ended
 from scenario import NAMESPACE, Step
 
 REVISION = "deployment.kubernetes.io/revision"
-# Holds the Pods that lose their node until all of them are terminating.
+# The finalizer or taint that holds something back until the scenario has settled.
 BARRIER = "twins.test/barrier"
 
 
@@ -20,6 +20,7 @@ class Actor:
         self.mirror = mirror
         self.kubelets = kubelets
         self.observer = Observer(namespace)
+        self.barred_node = ""
 
     def set_up(self) -> None:
         self.client.create("Namespace", "", {"metadata": {"name": self.namespace}}).checked()
@@ -60,11 +61,16 @@ class Actor:
                 return self.make_due(path, step.arguments["daysAgo"])
             case "taint":
                 if step.arguments.get("effect") == "NoExecute":
-                    self.raise_barrier(step.name)
-                return self.taint(path, step.arguments)
+                    self.linger(self.pods_on(step.name))
+                return self.taint(path, TAINT, step.arguments.get("effect"))
             case "release":
                 self.release(FINALIZER)
             case "report":
+                self.linger(self.pods_on(step.name))
+                if step.arguments["ready"]:
+                    # Upstream removes the NoSchedule taint first, and would evict Pods that arrive in between.
+                    self.taint(path, BARRIER, "NoSchedule")
+                    self.barred_node = step.name
                 self.kubelets.report_node(step.name, step.arguments["ready"])
             case "power-off":
                 self.kubelets.power_off(step.name)
@@ -81,8 +87,10 @@ class Actor:
         pod = pods[step.arguments["index"] % len(pods)]
         path = url_of("Pod", pod)
         is_running = pod["status"]["phase"] == "Running"
-        if step.verb in ("delete-pod", "hold-pod", "evict") and is_of(pod, "Job") and "nodeName" not in pod["spec"]:
-            self.kubelets.end_containers(pod)
+        if step.verb in ("delete-pod", "hold-pod", "evict"):
+            self.linger([pod])
+            if is_of(pod, "Job") and "nodeName" not in pod["spec"]:
+                self.kubelets.end_containers(pod)
 
         match step.verb:
             case "delete-pod":
@@ -102,20 +110,42 @@ class Actor:
                 self.kubelets.toggle_probe(pod)
         return None
 
-    def pods_on(self, node: str, owner_kind: str) -> list[Json]:
+    def pods_on(self, node: str) -> list[Json]:
         return [pod for pod in self.mirror.items(self.namespace, "Pod")
-                if pod["spec"].get("nodeName") == node and is_of(pod, owner_kind) and not has_ended(pod)]
+                if pod["spec"].get("nodeName") == node and not has_ended(pod)]
 
     def lose_node(self, node: str) -> None:
+        """The node's Pods are deleted in any order, so no controller may replace the first before the last is lost."""
         self.kubelets.power_off(node)
-        self.raise_barrier(node)
-        for pod in self.pods_on(node, "Job"):
-            self.kubelets.end_containers(pod)
+        pods = self.pods_on(node)
+        barrier = {"metadata": {"finalizers": [BARRIER]}}
+        for pod in pods:
+            if is_of(pod, "StatefulSet"):
+                self.client.request("PATCH", url_of("Pod", pod), barrier, "strategic-merge")
+            elif is_of(pod, "Job"):
+                siblings = [other for other in pods if owners(other) == owners(pod)]
+                self.kubelets.end_containers(pod, backs_off=len(siblings) > 1)
 
-    def raise_barrier(self, node: str) -> None:
-        """A node's Pods are deleted in any order, and a StatefulSet would replace one that is gone before the rest."""
-        for pod in self.pods_on(node, "StatefulSet"):
-            self.client.request("PATCH", url_of("Pod", pod), {"metadata": {"finalizers": [BARRIER]}}, "strategic-merge")
+    def linger(self, pods: list[Json]) -> None:
+        """A Pod takes time to stop. If it did not, chance would decide which controllers see it terminating."""
+        self.kubelets.lingering.update(pod["metadata"]["uid"] for pod in pods)
+
+    def proceed(self) -> int:
+        """Lets go the next of what was held back to avoid a race. Returns the number of those objects."""
+        if self.barred_node:
+            self.taint(url("Node", name=self.barred_node), BARRIER, None)
+            self.barred_node = ""
+            return 1
+
+        pods = [pod for pod in self.mirror.items(self.namespace, "Pod")
+                if pod["metadata"]["uid"] in self.kubelets.lingering]
+        terminating = sorted((pod for pod in pods if "deletionTimestamp" in pod["metadata"]), key=self.rank)
+        # A Job may replace one Pod before it counts the next.
+        later = [pod for pod in terminating if is_of(pod, "Job")][1:]
+        for pod in pods:
+            if pod not in later:
+                self.kubelets.stop_lingering(pod)
+        return len(terminating) + self.release(BARRIER)
 
     def rank(self, item: Json) -> tuple[str, list[str]]:
         """An order in which both sides pick the same object, or interchangeable ones."""
@@ -160,12 +190,12 @@ class Actor:
         status = {"lastScheduleTime": last_run.strftime("%Y-%m-%dT00:00:00Z")}
         return self.client.request("PATCH", path + "/status", {"status": status})
 
-    def taint(self, path: str, taint: Json) -> Response:
-        """Replaces the scenario's taint, or removes it."""
+    def taint(self, path: str, key: str, effect: str | None) -> Response:
+        """Replaces the taint with this key, or removes it."""
         while True:
             node = self.client.request("GET", path).checked()
-            taints = [entry for entry in node["spec"].get("taints", []) if entry["key"] != TAINT]
-            node["spec"]["taints"] = [*taints, taint] if taint else taints
+            taints = [entry for entry in node["spec"].get("taints", []) if entry["key"] != key]
+            node["spec"]["taints"] = [*taints, {"key": key, "effect": effect}] if effect else taints
             response = self.client.request("PUT", path, node)
             if response.code != 409:
                 return response
@@ -188,8 +218,13 @@ class Actor:
         return len(items)
 
 
+def owners(pod: Json) -> list[Json]:
+    references: list[Json] = pod["metadata"].get("ownerReferences", [])
+    return references
+
+
 def is_of(pod: Json, kind: str) -> bool:
-    return any(owner["kind"] == kind for owner in pod["metadata"].get("ownerReferences", []))
+    return any(owner["kind"] == kind for owner in owners(pod))
 
 
 def revision(item: Json) -> int:

@@ -4,7 +4,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from client import Client, Json, condition, in_background, url
-from control_plane.actions import BARRIER, Actor
+from control_plane.actions import Actor
 from control_plane.mirror import Mirror
 from control_plane.provisioner import Provisioner
 from control_plane.servers import SampanServer, UpstreamServer
@@ -45,7 +45,8 @@ def perform(machine: Machine, scenarios: list[Scenario], slowness: float) -> lis
 class Cluster:
     """A control plane with what is simulated around it, and an actor for each scenario."""
 
-    def __init__(self, machine: SampanServer | UpstreamServer, count: int, slowness: float, has_heartbeats: bool) -> None:
+    def __init__(self, machine: SampanServer | UpstreamServer, count: int, slowness: float,
+                 has_heartbeats: bool) -> None:
         self.machine = machine
         self.client = Client()
         wait_for_controllers(machine, self.client)
@@ -81,7 +82,7 @@ class Cluster:
             wait_for_controllers(self.machine, self.client)
         self.settling.wait()
 
-        if sum(actor.release(BARRIER) for actor in actors.values()):
+        while sum(actor.proceed() for actor in actors.values()):
             self.settling.wait()
         is_upstream = isinstance(self.machine, UpstreamServer)
         if sum(actor.resync(stale_kinds(current.steps[number], is_upstream)) for number, actor in actors.items()):
@@ -95,11 +96,12 @@ class Cluster:
 
 
 def stale_kinds(steps: list[Step], is_upstream: bool) -> set[str]:
-    """The kinds whose counts these steps may leave stale until the next change."""
+    """The kinds that these steps may leave stale until the next change."""
     # On neither side does a budget watch the owners of its Pods.
     kinds = {"PodDisruptionBudget" for step in steps if step.verb == "scale"}
     if is_upstream and any(step.kind == "Node" or step.verb == "relabel" for step in steps):
-        kinds |= {"DaemonSet", "PodDisruptionBudget"}
+        # A StatefulSet waits with a growing back-off for the name of a Pod that it has released.
+        kinds |= {"DaemonSet", "PodDisruptionBudget", "StatefulSet"}
     # Upstream misses the end of a Pod that was not ready.
     if is_upstream and any(step.verb == "end" for step in steps):
         kinds.add("Service")

@@ -30,6 +30,11 @@ def container_statuses(pod: Json) -> list[Json]:
     return [*pod["status"].get("initContainerStatuses", []), *pod["status"].get("containerStatuses", [])]
 
 
+def container_of(pod: Json, name: str) -> Json:
+    containers: list[Json] = pod["spec"]["containers"] + pod["spec"].get("initContainers", [])
+    return next(entry for entry in containers if entry["name"] == name)
+
+
 def status_facts(pod: Json) -> Iterator[str]:
     name = pod["metadata"]["name"]
     status = pod["status"]
@@ -58,10 +63,8 @@ def note_facts(notes: Path) -> Iterator[str]:
 
 def volume_kinds(pod: Json, name: str) -> dict[str, str]:
     """The kind of each volume that a container mounts, by its path."""
-    spec = pod["spec"]
-    kinds = {volume["name"]: next(key for key in volume if key != "name") for volume in spec["volumes"]}
-    container = next(entry for entry in spec["containers"] + spec.get("initContainers", []) if entry["name"] == name)
-    return {mount["mountPath"]: kinds[mount["name"]] for mount in container["volumeMounts"]}
+    kinds = {volume["name"]: next(key for key in volume if key != "name") for volume in pod["spec"]["volumes"]}
+    return {mount["mountPath"]: kinds[mount["name"]] for mount in container_of(pod, name)["volumeMounts"]}
 
 
 def process_facts(pid: int, kinds: dict[str, str]) -> Iterator[str]:

@@ -7,14 +7,14 @@ from machines import PAUSE, WEB, Machine, until
 from node import observe
 from node.actions import home_of, perform_step, set_up
 from node.systems import SYNC_SECONDS, SampanNode, UpstreamNode
-from quiet import UNSETTLED, Settling
+from quiet import UNSETTLED, Settling, read
 from scenario import NAMESPACE, Facts, Scenario, Trace, namespace_of, rounds
 
-# Longer than upstream's refresh of mounted files with its jitter, and than two failures of a probe.
-QUIET_SECONDS = SYNC_SECONDS * 1.5 + 1
-# Longer than the back-off of a container's fourth restart.
-SETTLE_TIMEOUT_SECONDS = 70
-POLL_SECONDS = 1.5
+# Longer than upstream's refresh of mounted files with its jitter.
+QUIET_SECONDS = SYNC_SECONDS * 1.5
+# Longer than two failures of a probe, a grace period and the back-off of a container's fourth restart.
+SETTLE_TIMEOUT_SECONDS = 180
+POLL_SECONDS = 4
 POD_ADDRESS = re.compile(r"10\.42\.\d+\.\d+")
 
 
@@ -97,12 +97,14 @@ class Node:
             return False
         if pod["status"]["phase"] in ("Succeeded", "Failed"):
             return True
-        if any(status["state"].get("waiting", {}).get("reason") == "CreateContainerConfigError" for status in statuses):
+        if any(self.awaits_kubelet(pod, status) for status in statuses if "running" in status["state"]):
+            return False
+        if any("missing value" in status["state"].get("waiting", {}).get("message", "") for status in statuses):
             return True
 
         def is_final(status: Json) -> bool:
             if "running" in status["state"]:
-                return f"{metadata['namespace']}/{metadata['name']}/{status['name']}" in self.processes
+                return True
             if "terminated" not in status["state"] or status["name"] == "sidecar":
                 return False
             policy: str = pod["spec"]["restartPolicy"]
@@ -110,6 +112,17 @@ class Node:
             return policy == "Never" or (has_succeeded and (policy == "OnFailure" or status["name"] == "init"))
 
         return all(map(is_final, statuses))
+
+    def awaits_kubelet(self, pod: Json, status: Json) -> bool:
+        """Whether a container that is reported as running has ended, is to be stopped, or has a probe's result due."""
+        namespace, pod_name, name = pod["metadata"]["namespace"], pod["metadata"]["name"], status["name"]
+        container = observe.container_of(pod, name)
+        notes = home_of(self.machine, namespace) / "notes" / pod_name
+        is_serving = read(notes / f"{name}.notes").endswith("start\n")
+        is_ready = "readinessProbe" not in container or (notes / f"{name}.ready").exists()
+        return not (f"{namespace}/{pod_name}/{name}" in self.processes and is_serving
+                    and (notes / f"{name}.live").exists() and status["ready"] == is_ready
+                    and status["image"] == container["image"])
 
     def facts(self, namespace: str) -> Facts:
         home = home_of(self.machine, namespace)

@@ -17,6 +17,8 @@ SERVE = """/busybox touch /notes/$ME.live /notes/$ME.ready; [ -z "$PORT" ] || /b
 note start; while :; do /busybox sleep 9999 & wait $!; done
 """
 ON_TERM = ["trap 'note term; exit 0' TERM\n", "trap 'note term; exit 1' TERM\n", "trap 'note term' TERM\n"]
+# Enough for the hooks and handlers of three containers on a busy machine.
+GRACE_SECONDS = 30
 PORTS = {"app": 8080, "helper": 8081, "sidecar": 8082}
 
 
@@ -65,11 +67,12 @@ def container(rng: Random, pod: str, name: str, volumes: dict[str, Volume], scri
 
 def probe(rng: Random, name: str, file: str, **settings: int) -> Json:
     """It succeeds while the file is there."""
+    # An exec costs as much as a hundred requests.
     handlers: list[Json] = [
-        {"httpGet": {"port": rng.choice([PORTS[name], name]), "path": f"/{name}.{file}"}},
-        {"exec": {"command": ["/busybox", "test", "-e", f"/notes/{name}.{file}"]}},
+        {"httpGet": {"port": rng.choice([PORTS[name], name]), "path": f"/{name}.{file}"}, "periodSeconds": 4},
+        {"exec": {"command": ["/busybox", "test", "-e", f"/notes/{name}.{file}"]}, "periodSeconds": 15},
     ]
-    return {**rng.choices(handlers, [9, 1])[0], "periodSeconds": 2, "timeoutSeconds": 20, **settings}
+    return {**rng.choices(handlers, [9, 1])[0], "timeoutSeconds": 60, **settings}
 
 
 def server(rng: Random, pod: str, name: str, volumes: dict[str, Volume]) -> Json:
@@ -98,6 +101,9 @@ def draw_pod(rng: Random, name: str, claim_options: list[str] | None) -> Json:
 
     users = some(rng, 0.45, runAsUser=1000, fsGroup=rng.choice([2000, 2001]))
     users |= some(rng, 0.25, runAsGroup=3000, supplementalGroups=[7], fsGroupChangePolicy="OnRootMismatch")
+    # containerd creates no sandbox for a group without a user.
+    if "runAsGroup" in users:
+        users.setdefault("runAsUser", 0)
     names = some(rng, 0.15, hostname="host", subdomain="sub", hostAliases=[{"ip": "192.0.2.1", "hostnames": ["peer"]}])
     notes = {"name": "notes", "hostPath": {"path": f"{HOME}/notes/{name}"}}
     return {
@@ -106,6 +112,7 @@ def draw_pod(rng: Random, name: str, claim_options: list[str] | None) -> Json:
             "containers": containers, "initContainers": first, "securityContext": users,
             "volumes": [notes, *({"name": key, **volume.source} for key, volume in volumes.items())],
             "restartPolicy": rng.choices(["Always", "OnFailure", "Never"], [4, 2, 1])[0],
-            "terminationGracePeriodSeconds": 8, "automountServiceAccountToken": rng.random() < 0.2, **names,
+            "terminationGracePeriodSeconds": GRACE_SECONDS, "automountServiceAccountToken": rng.random() < 0.2,
+            **names,
         },
     }

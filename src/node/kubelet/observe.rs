@@ -291,7 +291,7 @@ fn read_sandbox(status: &PodSandboxStatus) -> Sandbox {
 }
 
 fn read_instance(sandbox_id: &str, status: &ContainerStatus) -> ContainerRun {
-    let state = match crate::runtime::shims::is_refused_takeover(&status.message) {
+    let state = match crate::runtime::shims::is_stalled_start(&status.message) {
         // It is started again whatever its restart policy, as it has not run.
         true => RunState::Created,
         false => run_state(status.state),

@@ -223,7 +223,7 @@ impl StartSequence {
 
             let message = text::message(&error).replace(&id, &container.name);
             let request = RemoveContainerRequest { container_id: id };
-            let is_undone = shims::is_refused_takeover(&message)
+            let is_undone = shims::is_stalled_start(&message)
                 && runtime.remove_container(request).await.is_ok();
             attempts += 1;
             if !is_undone || attempts == MAX_ATTEMPTS {

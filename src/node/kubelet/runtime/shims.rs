@@ -26,9 +26,13 @@ const GRACE: Duration = Duration::from_secs(30);
 /// How long the old containerd, which may not be running, gets to store their exit codes.
 const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Whether a start failed only because a second shim could not take a pinned socket. The container has not run.
-pub fn is_refused_takeover(message: &str) -> bool {
-    message.contains("failed to start shim") && message.contains("remove pre-existing socket")
+/// Whether a start failed only because a shared shim responded late. The container has not run.
+///
+/// Either a second shim could not take the pinned socket, or containerd gave up asking for the sandbox's PID and used 0.
+pub fn is_stalled_start(message: &str) -> bool {
+    let is_refused_takeover =
+        message.contains("failed to start shim") && message.contains("remove pre-existing socket");
+    is_refused_takeover || message.contains("/proc/0/ns/")
 }
 
 /// The shims of the containerd with one state directory.
@@ -284,6 +288,18 @@ fn stat_field<T: std::str::FromStr>(pid: i32, number: usize) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_start_that_met_a_busy_shim_is_no_run() {
+        for (message, expected) in [
+            ("failed to start shim: remove pre-existing socket", true),
+            ("namespace path: lstat /proc/0/ns/ipc: no such file", true),
+            ("namespace path: lstat /proc/70/ns/ipc: no such file", false),
+            ("failed to start shim: no such file or directory", false),
+        ] {
+            assert_eq!(is_stalled_start(message), expected, "{message}");
+        }
+    }
 
     #[test]
     fn only_the_youngest_shim_of_a_live_socket_is_reachable() {

@@ -48,6 +48,11 @@ def perform_step(machine: Machine, client: Client, namespace: str, step: Step) -
                 disturb(machine, namespace, step, pid)
         return f"Step/{step.verb}: found={bool(pid)}"
 
+    if (step.verb, step.kind) == ("create", "Pod"):
+        # An earlier Pod of that name may have left them as another user.
+        for file in (home_of(machine, namespace) / "notes" / step.name).iterdir():
+            file.unlink()
+
     path = url(step.kind, namespace, step.name)
     match step.verb:
         case "create":

@@ -130,6 +130,17 @@ fn old_pods_are_replaced_one_node_at_a_time() {
 }
 
 #[test]
+fn a_percentage_removes_no_pod_while_no_node_takes_a_new_one() {
+    let pods = created(&plan(&observed(set("a"), &["n1"], Vec::new())));
+    let mut edited = set("b");
+    edited.spec.update_strategy = object(json!({"rollingUpdate": {"maxUnavailable": "100%"}}));
+    let mut observed = observed(edited, &["n1"], pods);
+    assert_eq!(pod_lines(&plan(&observed)), ["delete pods ns/agent-n1"]);
+    observed.nodes = vec![node("n1", json!([{"key": "x", "effect": "NoSchedule"}]))];
+    assert_eq!(pod_lines(&plan(&observed)), [""; 0]);
+}
+
+#[test]
 fn surging_creates_before_it_deletes() {
     let surging = |image: &str| {
         let mut set = set(image);

@@ -28,7 +28,8 @@ fn limits(spec: &DaemonSetSpec, nodes: i32) -> (i32, i32) {
     let surge = surge.map_or(0, |surge| scaled(surge, nodes, true));
     let unavailable = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
     let unavailable = unavailable.map_or(1, |unavailable| scaled(unavailable, nodes, true));
-    if surge == 0 && unavailable == 0 {
+    // If no node takes a new pod, a percentage allows none of the old ones to go.
+    if nodes > 0 && surge == 0 && unavailable == 0 {
         return (0, 1);
     }
     (surge, unavailable)

@@ -215,13 +215,15 @@ pub(crate) fn finish_time(pod: &Pod) -> Timestamp {
         .unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-/// Finish time and UID of the last pods deleted externally. They disappear once counted, but still extend the back-off.
+/// Finish time and UID of the last pods that failed or were deleted externally. They extend the back-off once gone too.
 pub(crate) type DeletedPods = Vec<(Timestamp, String)>;
 
 pub(crate) fn record_deleted_pods(losses: &mut DeletedPods, pods: &[Arc<Pod>]) {
     /// More failures do not lengthen the back-off.
     const MAX_FAILURES: usize = 7;
-    let is_lost = |pod: &&Arc<Pod>| owner::is_deleting(&pod.metadata) && has_finalizer(pod);
+    let is_lost = |pod: &&Arc<Pod>| {
+        (owner::is_deleting(&pod.metadata) || pods::phase(pod) == "Failed") && has_finalizer(pod)
+    };
     for pod in pods.iter().filter(is_lost) {
         let uid = owner::uid(&pod.metadata);
         losses.retain(|(_, known)| known != uid);
@@ -246,12 +248,12 @@ pub(crate) fn creation_delay(case: &JobSync<'_>) -> Duration {
         .max();
     // Failures that the policy ignores still extend the back-off. Pods that were deleted without being counted do not.
     let was_told_to_go = |pod: &Pod| owner::is_deleting(&pod.metadata) && !has_finalizer(pod);
-    let is_held = |uid: &str| {
+    let is_present = |uid: &str| {
         case.pods
             .iter()
-            .any(|pod| owner::uid(&pod.metadata) == uid && has_finalizer(pod))
+            .any(|pod| owner::uid(&pod.metadata) == uid && !was_told_to_go(pod))
     };
-    let counted = case.losses.iter().filter(|(_, uid)| !is_held(uid));
+    let counted = case.losses.iter().filter(|(_, uid)| !is_present(uid));
     let failures: Vec<Timestamp> = case
         .pods
         .iter()

@@ -384,6 +384,23 @@ fn a_job_ended_while_suspended_has_a_start_unless_there_was_nothing_to_do() {
 }
 
 #[test]
+fn a_failed_pod_that_is_counted_and_then_deleted_still_delays_its_successor() {
+    let job = job(json!({"completions": 1}));
+    let mut failed = worker(&job, "a", "Failed");
+    failed.metadata.creation_timestamp = object(json!(at(997).to_string()));
+    let mut counted = failed.clone();
+    counted.metadata.finalizers = None;
+    let mut losses = Vec::new();
+    for pods in [vec![failed], vec![counted], Vec::new()] {
+        let seen: Vec<_> = pods.iter().cloned().map(Arc::new).collect();
+        tally::record_deleted_pods(&mut losses, &seen);
+        let plan = plan_after(losses.clone(), &job, pods);
+        assert!(work_lines(&plan).is_empty(), "{plan}");
+        assert_eq!(plan.requeue_after.map(|after| after.as_secs()), Some(7));
+    }
+}
+
+#[test]
 fn the_successor_of_an_evicted_pod_waits_also_when_that_is_gone() {
     let job = job(json!({"completions": 1}));
     let mut evicted = worker(&job, "a", "Running");

@@ -20,8 +20,6 @@ class Volume:
     # Whether the kubelet writes its files, and mounts it read-only.
     is_projected: bool = False
     is_writable: bool = False
-    # Kept: Sampan creates a missing subPath even in a volume with the mount option `ro`.
-    takes_new_paths: bool = True
 
 
 def keyed(rng: Random, name_field: str) -> tuple[Json, str | None]:
@@ -71,9 +69,8 @@ def draw_volumes(rng: Random, claim_options: list[str] | None) -> dict[str, Volu
                for number, kind in enumerate(rng.sample(kinds, rng.randint(1, 3)))}
     if claim_options is not None:
         source = {"claimName": "claim", **some(rng, 0.2, readOnly=True)}
-        takes_new_paths = "ro" not in claim_options
-        volumes["claim"] = Volume({"persistentVolumeClaim": source}, "file", takes_new_paths=takes_new_paths,
-                                  is_writable=takes_new_paths and "readOnly" not in source)
+        is_writable = "ro" not in claim_options and "readOnly" not in source
+        volumes["claim"] = Volume({"persistentVolumeClaim": source}, "file", is_writable=is_writable)
     return volumes
 
 
@@ -110,7 +107,8 @@ def draw_sub_path(rng: Random, volume: Volume) -> Json:
         return {"subPath": volume.file}
     if volume.is_projected:
         return {}
-    if not volume.takes_new_paths:
+    # Kept: Sampan creates a missing subPath even in a read-only local volume.
+    if not volume.is_writable:
         return {"subPath": "private"}
     if rng.random() < 0.6:
         return {"subPath": rng.choice(["private", "new", "new/deep", "private/new", "./new/"])}

@@ -21,7 +21,7 @@ use sampan_volumes_backup_core::update::record::UpdateKind;
 use sampan_volumes_backup_repository::config::Config;
 
 use crate::backup::capture;
-use crate::choice::describe_rivals;
+use crate::choice::{describe_rivals, shortfall};
 use crate::project_files::{FileRestore, restore_project_files};
 use crate::restore::observe::copies;
 use crate::restore::{VolumeRestore, restore};
@@ -384,7 +384,10 @@ async fn check_is_one_run(
     }
 
     let mut doubts = Vec::new();
+    let mut has_emptier_rival = false;
     for (claim, source) in chosen {
+        let mut rivals = copies.rivals_of(claim, source).into_iter();
+        has_emptier_rival |= rivals.any(|rival| shortfall(rival, source).is_some());
         let title = &app.claims[&claim.name];
         let last = snapshots
             .iter()
@@ -435,8 +438,14 @@ async fn check_is_one_run(
         return Ok(());
     }
 
+    if has_emptier_rival {
+        doubts.push(
+            "For all volumes at once, give --at the time of the snapshot that you want.".to_owned(),
+        );
+    }
     doubts.extend(
         run.last_whole
+            .filter(|_| !has_emptier_rival)
             .map(|end| format!("--at {end} restores the last run that has every volume.")),
     );
     if !run.lacking.is_empty() {

@@ -38,8 +38,26 @@ pub(super) fn describe_rivals(
     app: Option<&AppContents>,
 ) -> Vec<String> {
     let rivals = copies.rivals_of(claim, source).into_iter();
-    let lines = rivals.filter_map(|rival| describe_rival(dialog, copies, claim, rival, app));
+    let lines = rivals.filter_map(|rival| {
+        let shortfall = shortfall(rival, source);
+        let line = describe_rival(dialog, copies, claim, rival, app)?;
+        Some(line + shortfall.unwrap_or_default())
+    });
     lines.collect()
+}
+
+/// The end of the line about a snapshot that has far less data than `source`, as that of a wiped directory.
+pub(super) fn shortfall(rival: DataCopy<'_>, source: &Source) -> Option<&'static str> {
+    let DataCopy::Snapshot(rival) = rival else {
+        return None;
+    };
+    if rival.bytes >= source.snapshot()?.bytes.div_ceil(2) {
+        None
+    } else if rival.bytes == 0 {
+        Some(", but it is EMPTY")
+    } else {
+        Some(", but it has less than half as much data")
+    }
 }
 
 pub(super) fn describe_rival(

@@ -23,7 +23,7 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let finding = match check_name(&newer.id) {
         Ok(id) => {
             let cause = format!(
-                "The volume of claim {name} may be older than its snapshot {id} of {:.0}, as after its disk was put back from an image. To keep the present data, run `{keep}`; or return to the snapshot",
+                "The volume of claim {name} may be older than its snapshot {id} of {:.0}, as after it was emptied or its disk was put back from an image. To keep the present data, run `{keep}`; or return to the snapshot",
                 newer.time
             );
             let restore = command!(volume_command("restore", claim); "--snapshot {}", id);

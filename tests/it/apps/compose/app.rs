@@ -283,6 +283,8 @@ fn what_a_project_writes_comes_back_and_is_never_dropped_in_silence(host: &Host)
         &[
             "The newest copy of ./data is",
             "Another copy of ./data may be newer",
+            "uses that, but it",
+            "give --at the time",
         ],
     );
 }

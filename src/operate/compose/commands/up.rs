@@ -258,6 +258,19 @@ impl Session {
         let conversions =
             replicate::conversions(plan, survey, &volumes, &converting, &copies, &options.sizes)?;
         self.check_replication(&conversions, survey).await?;
+        for volume in volumes.iter().filter(|volume| volume.hold().is_some()) {
+            let name = &volume.claim.name;
+            if conversions
+                .iter()
+                .all(|conversion| conversion.claim.name != *name)
+            {
+                self.warn(&format!(
+                    "another command holds volume {}, so its services cannot start; if that was interrupted, `{}` says how to finish it",
+                    Title::own(name),
+                    command!("sampan why")
+                ));
+            }
+        }
         let copy_users = storage::users_of_copies(&copies, plan, survey, &volumes, live)?;
         let mut changes = self.changes(plan, survey, live).await?;
         changes.extend(copy_users.iter().map(|user| (title(user), Change::Replace)));

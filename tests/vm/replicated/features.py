@@ -240,9 +240,9 @@ def an_update_is_undone(database: Database) -> None:
     saved = set(database.commits())
     shell(f"kubectl set image statefulset/{database.name} db={NEXT_IMAGE}")
     wait("the new image runs", lambda: image() == NEXT_IMAGE, 2)
-    before = len(database.commits())
+    before = set(database.commits())
     database.await_commits()
-    migrated = set(database.commits()[before:])
+    migrated = set(database.commits()) - before
 
     cluster.sampan(f"undo statefulset/{database.name} --yes")
     wait("the old image runs", lambda: image() == IMAGE, 2)

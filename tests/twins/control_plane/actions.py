@@ -49,6 +49,8 @@ class Actor:
             case "delete":
                 if step.kind == "Node":
                     self.lose_node(step.name)
+                if step.kind == "Namespace":
+                    self.release(BARRIER, self.mirror.items(self.namespace))
                 return self.client.request("DELETE", path, step.arguments)
             case "delete-child":
                 children = self.children(step)
@@ -64,7 +66,7 @@ class Actor:
                     self.linger(self.pods_on(step.name))
                 return self.taint(path, TAINT, step.arguments.get("effect"))
             case "release":
-                self.release(FINALIZER)
+                self.release(FINALIZER, self.mirror.items(self.namespace))
             case "report":
                 self.linger(self.pods_on(step.name))
                 if step.arguments["ready"]:
@@ -145,7 +147,9 @@ class Actor:
         for pod in pods:
             if pod not in later:
                 self.kubelets.stop_lingering(pod)
-        return len(terminating) + self.release(BARRIER)
+        held = [item for item in self.mirror.items(self.namespace)
+                if item["kind"] == "Pod" or "deletionTimestamp" in item["metadata"]]
+        return len(terminating) + self.release(BARRIER, held)
 
     def rank(self, item: Json) -> tuple[str, list[str]]:
         """An order in which both sides pick the same object, or interchangeable ones."""
@@ -169,6 +173,10 @@ class Actor:
         if owner.code != 200:
             return owner
         reference = {**reference, "apiVersion": api_version(reference["kind"]), "uid": owner.body["metadata"]["uid"]}
+        if not reference.get("blockOwnerDeletion"):
+            # Unless something blocks it, a foreground deletion may end before it has reached the other dependents.
+            metadata = {"ownerReferences": [{**reference, "blockOwnerDeletion": True}], "finalizers": [BARRIER]}
+            self.client.create_named("ConfigMap", self.namespace, f"blocks-{reference['name']}", {"metadata": metadata})
         return self.client.request("PATCH", path, {"metadata": {"ownerReferences": [reference]}}, "strategic-merge")
 
     def roll_back(self, path: str, step: Step) -> Response | None:
@@ -208,11 +216,10 @@ class Actor:
             self.client.request("PATCH", url_of(item["kind"], item), patch)
         return len(items)
 
-    def release(self, finalizer: str) -> int:
-        """Removes a finalizer everywhere. Returns the number of objects."""
+    def release(self, finalizer: str, candidates: list[Json]) -> int:
+        """Removes a finalizer. Returns the number of objects that had it."""
         patch = {"metadata": {"$deleteFromPrimitiveList/finalizers": [finalizer]}}
-        items = [item for item in self.mirror.items(self.namespace)
-                 if finalizer in item["metadata"].get("finalizers", [])]
+        items = [item for item in candidates if finalizer in item["metadata"].get("finalizers", [])]
         for item in items:
             self.client.request("PATCH", url_of(item["kind"], item), patch, "strategic-merge")
         return len(items)

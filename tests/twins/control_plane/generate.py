@@ -116,8 +116,18 @@ class History:
         else:
             draws = [self.edit_workload, self.disturb_pod, self.disturb_node, self.delete, self.edit_other]
             event = self.rng.choices(draws, [8, 5, 2, 3, 2])[0]()
+        if self.rolls_beside_unready_pod(event):
+            event = Step("patch", event.kind, event.name, {"metadata": {"annotations": {"note": "no rollout"}}})
         self.events.append(event)
         return event
+
+    def rolls_beside_unready_pod(self, event: Step) -> bool:
+        """Newer than upstream's version: maxUnavailable holds a parallel StatefulSet up while any Pod is down."""
+        is_parallel = any(step.name == event.name and step.arguments["spec"].get("podManagementPolicy") == "Parallel"
+                          for step in self.workloads)
+        rolls = event.verb == "roll-back" or (event.verb == "patch" and "template" in event.arguments.get("spec", {}))
+        may_be_down = any(step.verb in ("toggle-probe", "hold-pod") and step.name == event.name for step in self.events)
+        return is_parallel and rolls and may_be_down
 
     def has_ended_pod(self) -> bool:
         """Kept: a NoExecute taint leaves a finished Pod alone."""

@@ -78,6 +78,10 @@ class Observer:
             if is_compared(item):
                 lines += [f"{self.subjects[item['metadata']['uid']]}: {fact}" for fact in own_facts(item)]
 
+        if any(item["kind"] == "Namespace" and "deletionTimestamp" in item["metadata"] for item in items):
+            # Its kinds are deleted in any order, so chance decides which references the collector still removes.
+            lines = [line for line in lines if "metadata.ownerReferences=" not in line or "controller=true" in line]
+
         self.round += 1
         return Counter(self.anonymous("\n".join(lines)).splitlines())
 

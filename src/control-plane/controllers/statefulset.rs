@@ -109,12 +109,13 @@ impl Controller<Settings> for StatefulSetController {
             revisions,
             now,
         };
+        let status = scene.status();
+        let current = status.current_revision.clone().unwrap_or_default();
+        // The history comes first, because a pod that cannot be created ends the plan.
+        plan.actions.extend(clean_history(&scene, &past, &current));
         if !owner::is_deleting(&set.metadata) {
             steps::plan(&scene, &mut plan);
         }
-        let status = scene.status();
-        let current = status.current_revision.clone().unwrap_or_default();
-        plan.actions.extend(clean_history(&scene, &past, &current));
         let ready = scene.pods.iter().map(|pod| &**pod);
         if let Some(wait) = pods::next_availability(ready, scene.min_ready(), now) {
             plan.requeue_within(wait);
@@ -241,8 +242,9 @@ fn clean_history(
             || name == scene.revisions.current_name()
             || running.contains(name)
     };
-    let gone = history::truncate(past, limit, is_live);
-    gone.into_iter().map(Step::from).collect()
+    let gone = history::truncate(past, limit, is_live).into_iter();
+    gone.map(|action| Step::from(action).standing_alone())
+        .collect()
 }
 
 pub(crate) fn revision_of(pod: &Pod) -> &str {

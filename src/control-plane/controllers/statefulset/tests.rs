@@ -129,6 +129,37 @@ fn a_deleted_revision_returns_under_its_name_and_replaces_no_pod() {
 }
 
 #[test]
+fn the_history_limit_holds_whether_or_not_a_pod_can_be_created() {
+    let (mut world, mut set) = (World::default(), set(1, "a"));
+    set.spec.revision_history_limit = Some(0);
+    for image in ["a", "b", "a"] {
+        let template = json!({"spec": {"containers": [{"name": "c", "image": image}]}});
+        change_one(&mut set, &json!({"spec": {"template": template}}));
+        world.run(&mut set);
+        world.pods.clear();
+    }
+
+    let plan = world.plan(&set);
+    let lines = plan.lines();
+    let place = |start: &str| lines.iter().position(|line| line.starts_with(start));
+    let deletion = place("delete controllerrevisions").unwrap();
+    assert!(deletion < place("create pods").unwrap(), "{lines:?}");
+    assert!(plan.actions[deletion].stands_alone);
+}
+
+#[test]
+fn a_finished_pod_does_not_hold_up_scaling_down() {
+    let (mut world, mut set) = (World::default(), set(3, "a"));
+    while !world.run(&mut set).is_empty() {}
+    for pod in &mut world.pods[1..] {
+        pod.status.as_mut().unwrap().phase = Some("Failed".to_owned());
+    }
+    set.spec.replicas = Some(1);
+    assert_eq!(world.run(&mut set), ["delete pods ns/web-2"]);
+    assert_eq!(world.run(&mut set), ["delete pods ns/web-1"]);
+}
+
+#[test]
 fn any_number_of_replicas_is_planned_in_bursts() {
     let (mut world, mut many) = (World::default(), set(i32::MAX, "a"));
     let spec = &mut many.spec;

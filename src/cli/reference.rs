@@ -17,7 +17,7 @@ use crate::examples;
 use crate::options::LOCAL_HEADING;
 
 const UPDATE: &str = "SAMPAN_TEST_UPDATE_DOCS";
-/// A flag that this many commands describe alike is described once, as a shared flag.
+/// An argument that this many commands describe alike is listed among the shared ones.
 const MIN_SHARED_USES: usize = 4;
 /// Options that k3s does not have.
 const OURS_ONLY: &[&str] = &[
@@ -34,26 +34,32 @@ const OURS_ONLY: &[&str] = &[
     "witness",
 ];
 
+/// The components whose arguments have rules, in the order of `arguments.md`.
+const COMPONENTS: [(&str, &[Rule]); 5] = [
+    ("API server", k3s::API_SERVER),
+    ("kubelet", k3s::KUBELET),
+    ("scheduler", k3s::SCHEDULER),
+    ("controller manager", k3s::CONTROLLER_MANAGER),
+    ("kube-proxy", k3s::KUBE_PROXY),
+];
+
 /// Page, marker name and content of each generated table.
 #[rustfmt::skip]
 fn tables() -> Vec<(&'static str, &'static str, String)> {
     let kubelet = sampan_kubelet::arguments::ARGUMENTS.iter();
     let kubelet = kubelet.map(|row| argument(row.name, row.value, row.default, row.meaning));
+    let k3s_rules = rule_rows(k3s::OPTIONS.iter().map(|option| &option.rule), "--");
     vec![
         ("reference/commands.md", "commands", command_reference()),
         ("reference/options.md", "options", option_table()),
-        ("reference/api-server.md", "arguments", argument_table(apiserver::definitions())),
-        ("reference/api-server.md", "unsupported", rule_table(k3s::API_SERVER, "")),
-        ("reference/kubelet.md", "arguments", table(ARGUMENT_HEADER, kubelet)),
-        ("reference/kubelet.md", "unsupported", rule_table(k3s::KUBELET, "")),
-        ("reference/scheduler.md", "arguments", argument_table(arguments::SCHEDULER)),
-        ("reference/scheduler.md", "unsupported", rule_table(k3s::SCHEDULER, "")),
-        ("reference/controller-manager.md", "arguments", argument_table(arguments::CONTROLLER_MANAGER)),
-        ("reference/controller-manager.md", "unsupported", rule_table(k3s::CONTROLLER_MANAGER, "")),
-        ("reference/kube-proxy.md", "arguments", argument_table(arguments::KUBE_PROXY)),
-        ("reference/kube-proxy.md", "unsupported", rule_table(k3s::KUBE_PROXY, "")),
+        ("reference/arguments.md", "api-server", argument_table(apiserver::definitions())),
+        ("reference/arguments.md", "kubelet", table(ARGUMENT_HEADER, kubelet)),
+        ("reference/arguments.md", "scheduler", argument_table(arguments::SCHEDULER)),
+        ("reference/arguments.md", "controller-manager", argument_table(arguments::CONTROLLER_MANAGER)),
+        ("reference/arguments.md", "kube-proxy", argument_table(arguments::KUBE_PROXY)),
+        ("reference/arguments.md", "unsupported", unsupported_arguments()),
         ("migrating-from-k3s.md", "implemented", implemented_k3s_flags()),
-        ("migrating-from-k3s.md", "unsupported", rule_table(k3s::OPTIONS.iter().map(|o| &o.rule), "--")),
+        ("migrating-from-k3s.md", "unsupported", table(RULE_HEADER, k3s_rules.into_iter())),
     ]
 }
 
@@ -85,43 +91,43 @@ fn option_table() -> String {
 fn command_reference() -> String {
     let mut root = crate::command().disable_help_subcommand(true);
     root.build();
-    let index = crate::help::GROUPS
-        .iter()
-        .flat_map(|(_, names)| *names)
-        .map(|name| {
-            let command = root.find_subcommand(name).unwrap();
-            [
-                format!("[`{name}`](#sampan-{name})"),
-                command.get_about().unwrap().to_string(),
-            ]
-        });
+    let index = crate::help::GROUPS.iter().map(|(heading, names)| {
+        let links = Vec::from_iter(names.iter().map(|name| command_link(name)));
+        [(*heading).to_owned(), links.join(", ")]
+    });
 
-    let mut shared = BTreeMap::new();
-    count_flags(&root, &mut shared);
-    shared.retain(|_, uses| *uses >= MIN_SHARED_USES);
+    let mut uses = BTreeMap::new();
+    find_uses(&root, "", &mut uses);
+    let shared = uses
+        .iter()
+        .filter(|(_, commands)| commands.len() >= MIN_SHARED_USES);
+    let shared: String = shared.map(|(item, _)| item.as_str()).collect();
 
     let sections = root
         .get_subcommands()
-        .map(|command| command_section(command, "", &shared));
+        .map(|command| command_section(command, "", &uses));
     format!(
-        "{}\n## Shared flags\n\n{}{}",
-        table(["command", "purpose"], index),
-        table(["flag", "description"], shared.keys().cloned()),
+        "{}\n## Shared arguments\n\n{shared}{}",
+        table(["area", "commands"], index),
         sections.collect::<String>()
     )
 }
 
-/// The number of commands that have a flag, by the flag's table row.
-type FlagUses = BTreeMap<[String; 2], usize>;
+fn command_link(path: &str) -> String {
+    format!("[`{path}`](#sampan-{})", path.replace(' ', "-"))
+}
 
-fn count_flags(parent: &Command, uses: &mut FlagUses) {
+/// The commands that have an argument, in the page's order, by the argument's list item.
+type ArgumentUses = BTreeMap<String, Vec<String>>;
+
+fn find_uses(parent: &Command, parent_path: &str, uses: &mut ArgumentUses) {
     for command in parent.get_subcommands() {
-        for argument in listed_arguments(command) {
-            if argument.get_long().is_some() {
-                *uses.entry(command_argument(argument)).or_default() += 1;
-            }
+        let path = examples::child_path(parent_path, command);
+        for argument in listed_arguments(command, &path) {
+            let commands = uses.entry(command_argument(argument)).or_default();
+            commands.push(path.clone());
         }
-        count_flags(command, uses);
+        find_uses(command, &path, uses);
     }
 }
 
@@ -129,19 +135,49 @@ fn is_daemon(command: &Command) -> bool {
     matches!(command.get_name(), "server" | "agent")
 }
 
-/// A command's visible arguments, except those that `options.md` describes.
-fn listed_arguments(command: &Command) -> Vec<&Arg> {
+/// A command's visible arguments, except those that `options.md` or its parent describes.
+fn listed_arguments<'a>(command: &'a Command, path: &str) -> Vec<&'a Arg> {
     let is_listed = |argument: &&Arg| {
         let id = argument.get_id().as_str();
         let is_local = argument.get_help_heading() == Some(LOCAL_HEADING);
         let is_in_option_table = is_daemon(command) && options::find(id).is_some();
-        !argument.is_hide_set() && id != "help" && !is_local && !is_in_option_table
+        let is_inherited = argument.is_global_set() && path.starts_with("compose ");
+        let is_described_elsewhere = is_local || is_in_option_table || is_inherited;
+        !argument.is_hide_set() && id != "help" && !is_described_elsewhere
     };
     command.get_arguments().filter(is_listed).collect()
 }
 
+/// Describes the arguments that no earlier command has, and refers to the descriptions of the others.
+fn argument_list(command: &Command, path: &str, uses: &ArgumentUses) -> String {
+    let mut list = String::new();
+    let mut references: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for argument in listed_arguments(command, path) {
+        let item = command_argument(argument);
+        let commands = &uses[&item];
+        let place = if commands.len() >= MIN_SHARED_USES {
+            "[Shared](#shared-arguments)".to_owned()
+        } else if commands[0] != path {
+            format!("As in {}", command_link(&commands[0]))
+        } else {
+            list.push_str(&item);
+            continue;
+        };
+        let name = match argument.get_long() {
+            Some(long) => format!("`--{long}`"),
+            None => format!("`{argument}`"),
+        };
+        references.entry(place).or_default().push(name);
+    }
+
+    for (place, names) in references {
+        list.push_str(&format!("- {place}: {}\n", names.join(", ")));
+    }
+    list
+}
+
 /// With the sections of its subcommands.
-fn command_section(command: &Command, parent: &str, shared: &FlagUses) -> String {
+fn command_section(command: &Command, parent: &str, uses: &ArgumentUses) -> String {
     let path = examples::child_path(parent, command);
     let level = if parent.is_empty() { "##" } else { "###" };
     let about = command
@@ -155,7 +191,7 @@ fn command_section(command: &Command, parent: &str, shared: &FlagUses) -> String
         format!("{level} sampan {path}"),
         format!("{}.", about.trim_end_matches('.')),
     ];
-    // The table below has the positional arguments, but does not say which flags are required.
+    // The list below has the positional arguments, but does not say which flags are required.
     if usage
         .iter()
         .any(|line| line.contains(" --") || line.contains('|'))
@@ -163,21 +199,9 @@ fn command_section(command: &Command, parent: &str, shared: &FlagUses) -> String
         blocks.push(format!("```text\n{}\n```", usage.join("\n")));
     }
 
-    let (common, own): (Vec<&Arg>, Vec<&Arg>) = listed_arguments(command)
-        .into_iter()
-        .partition(|argument| shared.contains_key(&command_argument(argument)));
-    if !own.is_empty() {
-        let rows = own.into_iter().map(command_argument);
-        blocks.push(
-            table(["argument", "description"], rows)
-                .trim_end()
-                .to_owned(),
-        );
-    }
-    if !common.is_empty() {
-        let names = common.iter().filter_map(|flag| flag.get_long());
-        let flags = Vec::from_iter(names.map(|name| format!("`--{name}`")));
-        blocks.push(format!("[Shared](#shared-flags): {}.", flags.join(", ")));
+    let arguments = argument_list(command, &path, uses);
+    if !arguments.is_empty() {
+        blocks.push(arguments.trim_end().to_owned());
     }
     if is_daemon(command) {
         blocks.push("All other flags are in [Options](options.md).".to_owned());
@@ -189,7 +213,7 @@ fn command_section(command: &Command, parent: &str, shared: &FlagUses) -> String
 
     let children = command
         .get_subcommands()
-        .map(|child| command_section(child, &path, shared));
+        .map(|child| command_section(child, &path, uses));
     format!(
         "\n{}\n{}",
         blocks.join("\n\n"),
@@ -197,7 +221,7 @@ fn command_section(command: &Command, parent: &str, shared: &FlagUses) -> String
     )
 }
 
-fn command_argument(argument: &Arg) -> [String; 2] {
+fn command_argument(argument: &Arg) -> String {
     let short = argument.get_short().map(|letter| format!(", `-{letter}`"));
     let mut help = argument
         .get_long_help()
@@ -213,8 +237,8 @@ fn command_argument(argument: &Arg) -> [String; 2] {
         let defaults = argument.get_default_values().iter();
         help.extend(defaults.map(|value| format!(" [default: {}]", value.display())));
     }
-    let usage = format!("`{argument}`{}", short.unwrap_or_default());
-    [usage, help].map(|cell| cell.replace('|', "\\|").replace('\n', " "))
+    let (short, help) = (short.unwrap_or_default(), help.replace('\n', " "));
+    format!("- `{argument}`{short}: {help}\n")
 }
 
 fn option(row: &OptionDef) -> [String; 4] {
@@ -261,8 +285,38 @@ fn implemented_k3s_flags() -> String {
     format!("{}.\n", lines.join(",\n"))
 }
 
-/// Names with the same verdict share a line.
-fn rule_table(rules: impl IntoIterator<Item = &'static Rule>, prefix: &str) -> String {
+const RULE_HEADER: [&str; 3] = ["name", "result", "reason or remedy"];
+
+/// A table of the rows that several components have alike, and then one of each component's other rows.
+fn unsupported_arguments() -> String {
+    let mut components_by_row: BTreeMap<[String; 3], Vec<&str>> = BTreeMap::new();
+    for (component, rules) in COMPONENTS {
+        for row in rule_rows(rules, "") {
+            components_by_row.entry(row).or_default().push(component);
+        }
+    }
+
+    let shared = components_by_row
+        .iter()
+        .filter(|(_, components)| components.len() > 1)
+        .map(|(row, components)| {
+            let [names, result, reason] = row.clone();
+            [names, components.join(", "), result, reason]
+        });
+    let mut text = table(["name", "of", "result", "reason or remedy"], shared);
+    for (component, rules) in COMPONENTS {
+        let rows = rule_rows(rules, "").into_iter();
+        let own = table(
+            RULE_HEADER,
+            rows.filter(|row| components_by_row[row].len() == 1),
+        );
+        text.push_str(&format!("\n### Others of the {component}\n\n{own}"));
+    }
+    text
+}
+
+/// Names with the same verdict share a row.
+fn rule_rows(rules: impl IntoIterator<Item = &'static Rule>, prefix: &str) -> Vec<[String; 3]> {
     let mut lines: Vec<(String, Verdict)> = Vec::new();
     for rule in rules {
         // The page says once that a switch which is off is always accepted.
@@ -290,7 +344,7 @@ fn rule_table(rules: impl IntoIterator<Item = &'static Rule>, prefix: &str) -> S
         Verdict::Alias(option) => [names, "works".into(), format!("sets `--{option}`")],
         Verdict::Refused(remedy) => [names, "refused".into(), remedy.into()],
     });
-    table(["name", "result", "reason or remedy"], rows)
+    rows.collect()
 }
 
 #[test]

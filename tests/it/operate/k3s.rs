@@ -192,7 +192,7 @@ fn longhorn_is_given_the_default_kubelet_directory() {
     let manual = include_str!("../../../docs/storage.md");
     let (_, rest) = manual.split_once("csi.kubeletRootDir=").unwrap();
     let directory = rest.split('`').next().unwrap();
-    let reference = include_str!("../../../docs/reference/kubelet.md");
+    let reference = include_str!("../../../docs/reference/arguments.md");
     let link = reference
         .lines()
         .find(|line| line.starts_with("| `root-dir-link"));

@@ -46,6 +46,10 @@ impl LabelSet {
         self.0.iter().map(|[key, _]| &**key)
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|[key, value]| (&**key, &**value))
+    }
+
     pub fn get(&self, key: &str) -> Option<&str> {
         let at = self.0.binary_search_by(|[own, _]| (**own).cmp(key)).ok()?;
         Some(&self.0[at][1])

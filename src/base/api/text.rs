@@ -25,11 +25,6 @@ pub struct Member {
 /// The members of the JSON object `text`; `None` if it is not a complete object. The text is otherwise trusted to be
 /// valid JSON.
 pub fn members(text: &[u8]) -> Option<Vec<Member>> {
-    members_up_to(text, |_| false)
-}
-
-/// Like [`members`], but stops after the member for which `is_last` is true.
-fn members_up_to(text: &[u8], is_last: impl Fn(&Member) -> bool) -> Option<Vec<Member>> {
     let mut at = skip_space(text, 0);
     if text.get(at) != Some(&b'{') {
         return None;
@@ -52,9 +47,6 @@ fn members_up_to(text: &[u8], is_last: impl Fn(&Member) -> bool) -> Option<Vec<M
             key,
             value: at..end,
         });
-        if all.last().is_some_and(&is_last) {
-            return Some(all);
-        }
         at = skip_space(text, end);
         match text.get(at)? {
             b',' => at = skip_space(text, at + 1),
@@ -66,9 +58,28 @@ fn members_up_to(text: &[u8], is_last: impl Fn(&Member) -> bool) -> Option<Vec<M
 
 /// The value of one member of the JSON object `text`.
 pub fn member<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    let is_meant = |member: &Member| is_key(text, &member.key, name);
-    let found = members_up_to(text, is_meant)?.pop().filter(is_meant)?;
-    Some(&text[found.value])
+    let rest = from_member(text, name)?;
+    rest.get(..skip_value(rest, 0)?)
+}
+
+/// The rest of the JSON object `text`, from the value of one member on. That value is not scanned, and [`member`] and
+/// [`members`] ignore what follows an object, so this is the quick way to a nested member.
+pub fn from_member<'a>(text: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let mut at = skip_past(text, 0, b'{')?;
+    loop {
+        let key = at..skip_string(text, at)?;
+        at = skip_past(text, key.end, b':')?;
+        if is_key(text, &key, name) {
+            return text.get(at..);
+        }
+        at = skip_past(text, skip_value(text, at)?, b',')?;
+    }
+}
+
+/// The position after `sign` and the space around it; `None` if something else comes first.
+fn skip_past(text: &[u8], at: usize, sign: u8) -> Option<usize> {
+    let at = skip_space(text, at);
+    (*text.get(at)? == sign).then(|| skip_space(text, at + 1))
 }
 
 /// The elements of the JSON array `text`; `None` if it is not a complete array.

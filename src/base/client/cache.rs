@@ -2,218 +2,30 @@
 //!
 //! It is not generic over the kind, so that it is compiled once. [`Lister`](crate::Lister) restores the type.
 
-use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ops::{Bound, Range};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+mod contents;
+mod decoded;
+mod entry;
+mod meta;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
-use sampan_api::selector::LabelSet;
-use sampan_api::text::member;
 use sampan_util::Shutdown;
-use sampan_util::memory::Shrink as _;
-use serde::Deserialize;
-use serde::de::Error as _;
 use tokio::sync::watch;
 
-use crate::client::{Resource, parse_revision};
+use crate::client::parse_revision;
 use crate::key::ObjectKey;
 use crate::reflector::Sink;
-
-/// A decoded object of the cache's kind.
-pub(crate) type Object = Arc<dyn Any + Send + Sync>;
-
-/// What a cache knows of its kind.
-#[derive(Clone, Copy)]
-pub(crate) struct Kind {
-    pub(crate) name: &'static str,
-    pub(crate) plural: &'static str,
-    pub(crate) from_json: fn(&str) -> serde_json::Result<Object>,
-}
-
-impl Kind {
-    pub(crate) fn of<K: Resource>() -> Self {
-        Self {
-            name: K::KIND,
-            plural: K::URL_PATH_SEGMENT,
-            from_json: |text| Ok(Arc::new(K::from_json(text)?)),
-        }
-    }
-}
+use contents::{Contents, IndexKind, Term};
+pub(crate) use entry::{Entry, Kind, Object};
+pub(crate) use meta::Meta;
 
 /// A [`Change`](crate::Change) without its type.
 pub(crate) enum ObjectChange {
     Applied { old: Option<Object>, new: Object },
     Deleted(Object),
-}
-
-/// The subset of an object's metadata that stays decoded.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Meta {
-    pub(crate) key: ObjectKey,
-    pub(crate) uid: String,
-    pub(crate) resource_version: String,
-    pub(crate) labels: LabelSet,
-    pub(crate) owners: Vec<String>,
-    /// Whether one of the owners controls it.
-    pub(crate) controlled: bool,
-    pub(crate) deleting: bool,
-    /// The byte range of the `managedFields` value.
-    managed: Option<Range<usize>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PartialMeta {
-    #[serde(default)]
-    namespace: String,
-    #[serde(default)]
-    name: String,
-    #[serde(default)]
-    uid: String,
-    #[serde(default)]
-    resource_version: String,
-    #[serde(default)]
-    labels: Option<BTreeMap<String, String>>,
-    deletion_timestamp: Option<String>,
-    #[serde(default)]
-    owner_references: Option<Vec<PartialOwner>>,
-}
-
-#[derive(Deserialize)]
-struct PartialOwner {
-    uid: String,
-    #[serde(default)]
-    controller: Option<bool>,
-}
-
-impl Meta {
-    pub(crate) fn parse(object: &[u8]) -> Result<Self, serde_json::Error> {
-        let text = member(object, "metadata")
-            .ok_or_else(|| serde_json::Error::missing_field("metadata"))?;
-        let metadata: PartialMeta = serde_json::from_slice(text)?;
-        let owners = metadata.owner_references.unwrap_or_default();
-        Ok(Self {
-            key: ObjectKey::new(metadata.namespace, metadata.name),
-            uid: metadata.uid,
-            deleting: metadata.deletion_timestamp.is_some(),
-            resource_version: metadata.resource_version,
-            labels: metadata.labels.map(LabelSet::from).unwrap_or_default(),
-            controlled: owners.iter().any(|owner| owner.controller == Some(true)),
-            owners: owners.into_iter().map(|owner| owner.uid).collect(),
-            managed: member(text, "managedFields").map(|raw| {
-                let start = raw.as_ptr().addr() - object.as_ptr().addr();
-                start..start + raw.len()
-            }),
-        })
-    }
-
-    fn by_label(&self, label: &str) -> Option<(String, ObjectKey)> {
-        Some((self.labels.get(label)?.to_owned(), self.key.clone()))
-    }
-
-    /// Decodes the object without `managedFields`: they are half of the work, no component reads them, and a write that
-    /// omits them leaves them unchanged.
-    pub(crate) fn decode<T>(
-        &self,
-        object: &[u8],
-        from_json: fn(&str) -> serde_json::Result<T>,
-    ) -> serde_json::Result<T> {
-        let text = str::from_utf8(object).map_err(serde_json::Error::custom)?;
-        match &self.managed {
-            Some(at) => from_json(&[&text[..at.start], "null", &text[at.end..]].concat()),
-            None => from_json(text),
-        }
-    }
-}
-
-pub(crate) struct Entry {
-    object: Bytes,
-    pub(crate) meta: Meta,
-    /// Unique among the entries of its cache.
-    number: u64,
-    decoded: Arc<Decoded>,
-}
-
-/// Decoded objects, shared by concurrent readers and freed with the last reference. A weak pointer retains the
-/// allocation of the whole struct (kilobytes for a pod), so the entries of a cache share a limited number of slots.
-struct Decoded {
-    kind: Kind,
-    entries: AtomicU64,
-    slots: Mutex<HashMap<u64, Slot>>,
-}
-
-/// The number of an entry, and its decoded object.
-type Slot = (u64, Weak<dyn Any + Send + Sync>);
-
-impl Decoded {
-    const SLOTS: u64 = 1_024;
-
-    fn get(&self, number: u64) -> Option<Object> {
-        let slots = self.slots.lock();
-        let (_, object) = slots
-            .get(&(number % Self::SLOTS))
-            .filter(|(of, _)| *of == number)?;
-        object.upgrade()
-    }
-
-    fn put(&self, number: u64, object: &Object) {
-        self.slots
-            .lock()
-            .insert(number % Self::SLOTS, (number, Arc::downgrade(object)));
-    }
-
-    fn forget(&self, number: u64) {
-        let (mut slots, slot) = (self.slots.lock(), number % Self::SLOTS);
-        if slots.get(&slot).is_some_and(|(of, _)| *of == number) {
-            slots.remove(&slot);
-            slots.shrink_if_sparse();
-        }
-    }
-}
-
-impl Drop for Entry {
-    fn drop(&mut self) {
-        self.decoded.forget(self.number);
-    }
-}
-
-impl Entry {
-    fn new(object: Bytes, meta: Meta, decoded: &Arc<Decoded>) -> Arc<Self> {
-        Arc::new(Self {
-            object,
-            meta,
-            number: decoded.entries.fetch_add(1, Ordering::Relaxed),
-            decoded: Arc::clone(decoded),
-        })
-    }
-
-    pub(crate) fn object(&self) -> &Bytes {
-        &self.object
-    }
-
-    pub(crate) fn labels(&self) -> &LabelSet {
-        &self.meta.labels
-    }
-
-    /// `None` for an object that does not fit the type, which is logged.
-    pub(crate) fn decode(&self) -> Option<Object> {
-        if let Some(object) = self.decoded.get(self.number) {
-            return Some(object);
-        }
-        match self.meta.decode(&self.object, self.decoded.kind.from_json) {
-            Ok(object) => {
-                self.decoded.put(self.number, &object);
-                Some(object)
-            }
-            Err(error) => {
-                tracing::error!(kind = self.decoded.kind.name, object = %self.meta.key, %error, "cannot decode a cached object");
-                None
-            }
-        }
-    }
 }
 
 /// How far the cache has followed the server.
@@ -239,89 +51,28 @@ pub(crate) struct Cache {
     /// twice.
     handlers: Mutex<Vec<Handler>>,
     progress: watch::Sender<Progress>,
-    decoded: Arc<Decoded>,
-}
-
-struct Contents {
-    objects: BTreeMap<ObjectKey, Arc<Entry>>,
-    by_owner: Index,
-    /// Indexes of the labels that have been queried.
-    by_label: HashMap<&'static str, Index>,
-    /// Objects without a controller: few, since controllers create most objects.
-    free: BTreeSet<ObjectKey>,
-    /// Later entries have at least this number.
-    mark: u64,
-}
-
-/// Object keys, sorted by an indexed value.
-type Index = BTreeSet<(String, ObjectKey)>;
-
-impl Contents {
-    fn index(&mut self, meta: &Meta) {
-        if !meta.controlled {
-            self.free.insert(meta.key.clone());
-        }
-        for owner in &meta.owners {
-            self.by_owner.insert((owner.clone(), meta.key.clone()));
-        }
-        for (label, index) in &mut self.by_label {
-            index.extend(meta.by_label(label));
-        }
-    }
-
-    fn unindex(&mut self, meta: &Meta) {
-        if !meta.controlled {
-            self.free.remove(&meta.key);
-        }
-        for owner in &meta.owners {
-            self.by_owner.remove(&(owner.clone(), meta.key.clone()));
-        }
-        for (label, index) in &mut self.by_label {
-            if let Some(row) = meta.by_label(label) {
-                index.remove(&row);
-            }
-        }
-    }
-
-    /// The entries that an index has under `text`.
-    fn under(&self, index: &Index, text: &str, namespace: Option<&str>) -> Vec<Arc<Entry>> {
-        let first = ObjectKey::new(namespace.unwrap_or_default(), "");
-        index
-            .range((text.to_owned(), first)..)
-            .take_while(|(own, key)| {
-                own == text && namespace.is_none_or(|namespace| key.namespace == namespace)
-            })
-            .filter_map(|(_, key)| self.objects.get(key).cloned())
-            .collect()
-    }
+    kind: Arc<Kind>,
 }
 
 impl Cache {
-    pub(crate) fn new(kind: Kind) -> Self {
+    pub(crate) fn new(kind: Arc<Kind>) -> Self {
         Self {
-            contents: RwLock::new(Contents {
-                objects: BTreeMap::new(),
-                by_owner: Index::new(),
-                by_label: HashMap::new(),
-                free: BTreeSet::new(),
-                mark: 0,
-            }),
+            contents: RwLock::default(),
             handlers: Mutex::new(Vec::new()),
             progress: watch::Sender::new(Progress::default()),
-            decoded: Arc::new(Decoded {
-                kind,
-                entries: AtomicU64::new(0),
-                slots: Mutex::default(),
-            }),
+            kind,
         }
-    }
-
-    fn kind(&self) -> Kind {
-        self.decoded.kind
     }
 
     fn contents(&self) -> RwLockReadGuard<'_, Contents> {
         self.contents.read()
+    }
+
+    fn indexed_contents(&self, index: IndexKind) -> RwLockReadGuard<'_, Contents> {
+        if !self.contents().has_index(index) {
+            self.contents.write().build_index(index);
+        }
+        self.contents()
     }
 
     pub(crate) fn progress(&self) -> watch::Receiver<Progress> {
@@ -333,29 +84,30 @@ impl Cache {
     }
 
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<Entry>> {
-        self.contents().objects.get(key).cloned()
+        self.contents().get(key).cloned()
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.contents().count()
     }
 
     pub(crate) fn mark(&self) -> u64 {
-        self.contents().mark
+        self.contents().mark()
     }
 
     pub(crate) fn has_changed(&self, key: &ObjectKey, mark: u64) -> bool {
-        self.get(key).is_some_and(|entry| entry.number >= mark)
+        self.contents().has_changed(key, mark)
     }
 
     pub(crate) fn entries(&self, namespace: Option<&str>) -> Vec<Arc<Entry>> {
-        let contents = self.contents();
-        let Some(namespace) = namespace else {
-            return contents.objects.values().cloned().collect();
-        };
-        let first = ObjectKey::new(namespace, "");
-        contents
-            .objects
-            .range((Bound::Included(first), Bound::Unbounded))
-            .take_while(|(key, _)| key.namespace == namespace)
-            .map(|(_, entry)| Arc::clone(entry))
-            .collect()
+        match namespace {
+            Some(namespace) => self.named(namespace, ""),
+            None => self
+                .contents()
+                .iter_from(&ObjectKey::default())
+                .cloned()
+                .collect(),
+        }
     }
 
     pub(crate) fn deleting(&self, namespace: Option<&str>) -> Vec<Arc<Entry>> {
@@ -366,13 +118,12 @@ impl Cache {
 
     /// The entries of a namespace whose names start with `prefix`.
     pub(crate) fn named(&self, namespace: &str, prefix: &str) -> Vec<Arc<Entry>> {
-        let first = ObjectKey::new(namespace, prefix);
-        let contents = self.contents();
-        contents
-            .objects
-            .range((Bound::Included(first), Bound::Unbounded))
-            .take_while(|(key, _)| key.namespace == namespace && key.name.starts_with(prefix))
-            .map(|(_, entry)| Arc::clone(entry))
+        let has_prefix =
+            |key: &ObjectKey| key.namespace == namespace && key.name.starts_with(prefix);
+        self.contents()
+            .iter_from(&ObjectKey::new(namespace, prefix))
+            .take_while(|entry| has_prefix(&entry.meta.key))
+            .cloned()
             .collect()
     }
 
@@ -382,41 +133,32 @@ impl Cache {
         uid: &str,
         namespace: Option<&str>,
     ) -> [Vec<Arc<Entry>>; 2] {
-        let first = ObjectKey::new(namespace.unwrap_or_default(), "");
-        let contents = self.contents();
-        let free = contents
-            .free
-            .range((Bound::Included(first), Bound::Unbounded))
-            .take_while(|key| namespace.is_none_or(|namespace| key.namespace == namespace))
-            .filter_map(|key| contents.objects.get(key).cloned())
-            .filter(|entry| entry.meta.owners.iter().all(|owner| owner != uid));
-        [
-            contents.under(&contents.by_owner, uid, None),
-            free.collect(),
-        ]
+        let contents = self.indexed_contents(IndexKind::Owners);
+        let mut free = contents.under(&[Term::NoController], namespace);
+        free.retain(|entry| entry.meta.owners.iter().all(|owner| owner != uid));
+        [contents.under(&[Term::Owner { uid }], None), free]
     }
 
     pub(crate) fn by_owner(&self, uid: &str) -> Vec<Arc<Entry>> {
-        let contents = self.contents();
-        contents.under(&contents.by_owner, uid, None)
+        self.indexed_contents(IndexKind::Owners)
+            .under(&[Term::Owner { uid }], None)
     }
 
-    /// A label's index is built on first use.
-    pub(crate) fn labelled(
-        &self,
-        namespace: &str,
-        label: &'static str,
-        value: &str,
-    ) -> Vec<Arc<Entry>> {
-        let mut contents = self.contents.write();
-        let Contents {
-            objects, by_label, ..
-        } = &mut *contents;
-        let rows = objects
-            .values()
-            .filter_map(|entry| entry.meta.by_label(label));
-        by_label.entry(label).or_insert_with(|| rows.collect());
-        contents.under(&contents.by_label[label], value, Some(namespace))
+    /// The entries of a namespace that have all of these labels; none if no label is given.
+    pub(crate) fn labelled(&self, namespace: &str, labels: &[(&str, &str)]) -> Vec<Arc<Entry>> {
+        let terms = labels.iter().map(|(key, value)| Term::Label {
+            namespace,
+            key,
+            value,
+        });
+        self.indexed_contents(IndexKind::Labels)
+            .under(&Vec::from_iter(terms), Some(namespace))
+    }
+
+    pub(crate) fn on_node(&self, name: &str) -> Vec<Arc<Entry>> {
+        let name = name.as_bytes();
+        self.indexed_contents(IndexKind::Nodes)
+            .under(&[Term::Node { name }], None)
     }
 
     /// The handlers whose scope is still active.
@@ -436,7 +178,8 @@ impl Cache {
         handlers.push(Handler { scope, call });
     }
 
-    fn put(&self, object: Bytes, meta: Meta, handlers: &[Handler]) {
+    fn put(&self, entry: Arc<Entry>, handlers: &[Handler]) {
+        let meta = &entry.meta;
         let old = self.get(&meta.key);
         if let Some(old) = &old {
             if old.meta.resource_version == meta.resource_version && old.meta.uid == meta.uid {
@@ -447,44 +190,23 @@ impl Cache {
             }
         }
         let old = old.filter(|old| old.meta.uid == meta.uid);
-        // Decode the old object before replacing it, so that handlers get both states.
-        let before = old.as_ref().filter(|_| !handlers.is_empty());
-        let before = before.and_then(|old| old.decode());
-        let entry = Entry::new(object, meta, &self.decoded);
-        {
-            let mut contents = self.contents.write();
-            if let Some(old) = &old {
-                contents.unindex(&old.meta);
-            }
-            contents.index(&entry.meta);
-            contents.mark = entry.number + 1;
-            contents
-                .objects
-                .insert(entry.meta.key.clone(), Arc::clone(&entry));
-        }
+        self.contents.write().put(Arc::clone(&entry));
         if handlers.is_empty() {
             return;
         }
         if let Some(new) = entry.decode() {
-            notify(handlers, &ObjectChange::Applied { old: before, new });
+            let old = old.and_then(|old| old.decode());
+            notify(handlers, &ObjectChange::Applied { old, new });
         }
     }
 
-    fn remove(&self, key: &ObjectKey, last: Option<(&Meta, &[u8])>, handlers: &[Handler]) {
-        let removed = {
-            let mut contents = self.contents.write();
-            let removed = contents.objects.remove(key);
-            if let Some(entry) = &removed {
-                contents.unindex(&entry.meta);
-            }
-            removed
-        };
+    fn remove(&self, key: &ObjectKey, last: Option<&Entry>, handlers: &[Handler]) {
+        let removed = self.contents.write().remove(key);
         let Some(entry) = removed else { return };
         if handlers.is_empty() {
             return;
         }
-        let last = last.and_then(|(meta, object)| meta.decode(object, self.kind().from_json).ok());
-        if let Some(object) = last.or_else(|| entry.decode()) {
+        if let Some(object) = last.and_then(Entry::decode).or_else(|| entry.decode()) {
             notify(handlers, &ObjectChange::Deleted(object));
         }
     }
@@ -500,27 +222,27 @@ impl Cache {
 
 impl Sink for Cache {
     fn apply(&self, object: Bytes) {
-        match Meta::parse(&object) {
-            Ok(meta) => {
-                let revision = parse_revision(&meta.resource_version);
-                self.put(object, meta, &self.handlers());
+        match self.kind.entry(object) {
+            Ok(entry) => {
+                let revision = parse_revision(&entry.meta.resource_version);
+                self.put(entry, &self.handlers());
                 self.advance(revision, None);
             }
             Err(error) => {
-                tracing::error!(kind = self.kind().name, %error, "cannot read a watched object")
+                tracing::error!(kind = self.kind.name, %error, "cannot read a watched object")
             }
         }
     }
 
     fn delete(&self, object: Bytes) {
-        match Meta::parse(&object) {
-            Ok(meta) => {
-                let revision = parse_revision(&meta.resource_version);
-                self.remove(&meta.key, Some((&meta, &object)), &self.handlers());
+        match self.kind.entry(object) {
+            Ok(last) => {
+                let revision = parse_revision(&last.meta.resource_version);
+                self.remove(&last.meta.key, Some(&last), &self.handlers());
                 self.advance(revision, None);
             }
             Err(error) => {
-                tracing::error!(kind = self.kind().name, %error, "cannot read a deleted object")
+                tracing::error!(kind = self.kind.name, %error, "cannot read a deleted object")
             }
         }
     }
@@ -532,15 +254,16 @@ impl Sink for Cache {
     /// Replaces the contents with a list; handlers receive only the differences.
     fn replace(&self, items: Vec<Bytes>, resource_version: &str) {
         let handlers = self.handlers();
-        let mut gone: BTreeSet<ObjectKey> = self.contents().objects.keys().cloned().collect();
+        let known = self.entries(None).into_iter();
+        let mut gone: BTreeSet<ObjectKey> = known.map(|entry| entry.meta.key.clone()).collect();
         for object in items {
-            match Meta::parse(&object) {
-                Ok(meta) => {
-                    gone.remove(&meta.key);
-                    self.put(object, meta, &handlers);
+            match self.kind.entry(object) {
+                Ok(entry) => {
+                    gone.remove(&entry.meta.key);
+                    self.put(entry, &handlers);
                 }
                 Err(error) => {
-                    tracing::error!(kind = self.kind().name, %error, "cannot read a listed object");
+                    tracing::error!(kind = self.kind.name, %error, "cannot read a listed object");
                 }
             }
         }

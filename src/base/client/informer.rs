@@ -1,12 +1,13 @@
 //! Shared informers, which cache watched collections, and their listers.
 
 use std::any::TypeId;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use sampan_api::Target;
 use sampan_api::selector::LabelSet;
@@ -103,11 +104,12 @@ impl Informers {
     }
 
     /// The cache of an informer, which is started if it is new.
-    fn cache(&self, key: InformerKey, kind: Kind, target: Target) -> Arc<Cache> {
+    fn cache(&self, key: InformerKey, kind: Arc<Kind>, target: Target) -> Arc<Cache> {
         let mut registered = self.registered.lock();
         if let Some(cache) = registered.get(&key) {
             return Arc::clone(cache);
         }
+        let plural = kind.plural;
         let cache = Arc::new(Cache::new(kind));
         let reflector = Reflector {
             client: self.client.clone(),
@@ -122,7 +124,7 @@ impl Informers {
         let run = move || reflector.clone().run(shutdown.clone());
         task::spawn(
             "reflector",
-            task::supervise(kind.plural, self.shutdown.clone(), run),
+            task::supervise(plural, self.shutdown.clone(), run),
         );
         cache
     }
@@ -220,6 +222,17 @@ impl<K: Resource> Lister<K> {
         decode_all(&self.cache.entries(namespace))
     }
 
+    /// Like [`Lister::list`], but decodes one object at a time, so that a large cluster is never decoded at once.
+    pub fn iter(&self, namespace: Option<&str>) -> impl Iterator<Item = Arc<K>> + use<K> {
+        let entries = self.cache.entries(namespace).into_iter();
+        entries.filter_map(|entry| entry.decode().map(typed))
+    }
+
+    /// The number of objects; none is decoded.
+    pub fn count(&self) -> usize {
+        self.cache.count()
+    }
+
     /// Like [`Lister::list`], but only those whose labels match are decoded.
     pub fn select(
         &self,
@@ -251,8 +264,17 @@ impl<K: Resource> Lister<K> {
         (label, value): (&'static str, &str),
         matches: impl Fn(&LabelSet) -> bool,
     ) -> Vec<Arc<K>> {
-        let entries = self.cache.labelled(namespace, label, value);
+        let entries = self.cache.labelled(namespace, &[(label, value)]);
         decode_all(&matching(entries, &matches))
+    }
+
+    /// The objects of a namespace that have all of these labels, by index. Like a Service's selector, an empty set
+    /// selects nothing.
+    pub fn with_labels(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<Arc<K>> {
+        let pairs = labels
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.as_str()));
+        decode_all(&self.cache.labelled(namespace, &Vec::from_iter(pairs)))
     }
 
     /// The objects that are being deleted; the others are not decoded.
@@ -293,6 +315,13 @@ impl<K: Resource> Lister<K> {
                 handler(change);
             }
         });
+    }
+}
+
+impl Lister<Pod> {
+    /// The Pods that are bound to this node, by index.
+    pub fn on_node(&self, name: &str) -> Vec<Arc<Pod>> {
+        decode_all(&self.cache.on_node(name))
     }
 }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use sampan_api::Target;
+use sampan_api::text::{from_member, member};
 use sampan_util::{Backoff, Shutdown};
-use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::client::{Client, ListParams};
@@ -151,18 +151,8 @@ impl Reflector {
     }
 }
 
-#[derive(Deserialize)]
-struct Versioned {
-    metadata: VersionedMeta,
-}
-
-#[derive(Deserialize)]
-struct VersionedMeta {
-    #[serde(rename = "resourceVersion", default)]
-    resource_version: String,
-}
-
 pub(crate) fn version_of(object: &[u8]) -> Option<String> {
-    let Versioned { metadata } = serde_json::from_slice(object).ok()?;
-    (!metadata.resource_version.is_empty()).then_some(metadata.resource_version)
+    let quoted = member(from_member(object, "metadata")?, "resourceVersion")?;
+    let version: String = serde_json::from_slice(quoted).ok()?;
+    (!version.is_empty()).then_some(version)
 }

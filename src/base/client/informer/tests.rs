@@ -248,3 +248,75 @@ fn what_is_adopted_or_let_go_meanwhile_is_claimable_once() {
         }
     });
 }
+
+fn pod_bytes(name: &str, version: u32, labels: serde_json::Value, node: &str) -> Bytes {
+    let metadata = json!({"namespace": "a", "name": name, "resourceVersion": version.to_string(), "labels": labels});
+    let spec = json!({"containers": [{"name": "nodeName"}], "nodeName": node});
+    Bytes::from(json!({"metadata": metadata, "spec": spec}).to_string())
+}
+
+#[test]
+fn indexes_follow_changes_of_labels_and_nodes() {
+    use crate::reflector::Sink as _;
+    let cache = Arc::new(Cache::new(Kind::of::<Pod>()));
+    let lister = Lister::<Pod>::new(Arc::clone(&cache), Shutdown::new());
+    let names = |pods: Vec<Arc<Pod>>| {
+        Vec::from_iter(pods.iter().map(|pod| crate::pod::name(pod).to_owned()))
+    };
+    let selector =
+        [("app", "web"), ("tier", "front")].map(|(key, value)| (key.into(), value.into()));
+    let selected = |namespace| names(lister.with_labels(namespace, &selector.clone().into()));
+
+    cache.apply(pod_bytes(
+        "both",
+        1,
+        json!({"app": "web", "tier": "front", "more": ""}),
+        "n1",
+    ));
+    cache.apply(pod_bytes("half", 2, json!({"app": "web"}), ""));
+    assert_eq!(selected("a"), ["both"]);
+    assert_eq!(names(lister.on_node("n1")), ["both"]);
+    assert!(selected("b").is_empty() && lister.with_labels("a", &[].into()).is_empty());
+
+    cache.apply(pod_bytes("both", 3, json!({"tier": "front"}), "n1"));
+    cache.apply(pod_bytes(
+        "half",
+        4,
+        json!({"app": "web", "tier": "front"}),
+        "n1",
+    ));
+    assert_eq!(selected("a"), ["half"]);
+    assert_eq!(names(lister.on_node("n1")), ["both", "half"]);
+    assert_eq!(
+        lister.on_node("n1")[0].metadata.resource_version.as_deref(),
+        Some("3")
+    );
+
+    cache.delete(pod_bytes("half", 5, json!({}), "n2"));
+    assert!(selected("a").is_empty() && lister.on_node("n2").is_empty());
+    assert_eq!(
+        (names(lister.on_node("n1")), lister.count()),
+        (vec!["both".to_owned()], 1)
+    );
+}
+
+#[tokio::test]
+async fn informers_share_a_state_but_each_has_its_own_position() {
+    use crate::reflector::Sink as _;
+    let [ahead, behind] = [(); 2].map(|()| Arc::new(Cache::new(Kind::of::<Pod>())));
+    let key = ObjectKey::new("a", "web");
+    let [first, second] = [1, 2].map(|version| pod_bytes("web", version, json!({}), ""));
+    ahead.apply(first.clone());
+    behind.apply(first);
+    assert!(Arc::ptr_eq(
+        &ahead.get(&key).unwrap(),
+        &behind.get(&key).unwrap()
+    ));
+
+    ahead.apply(second.clone());
+    let mark = behind.mark();
+    assert_eq!(behind.get(&key).unwrap().meta.resource_version, "1");
+    assert!(!behind.has_changed(&key, mark));
+    behind.apply(second);
+    assert!(behind.has_changed(&key, mark));
+}

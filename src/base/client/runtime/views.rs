@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::cache::Meta;
 use crate::client::resource_of;
+use crate::reflector::version_of;
 use crate::{ListParams, Lister, ObjectKey, Resource};
 
 /// How long a plan waits for a cache that has lost its watch. Upstream's controllers give up their expectations after as long.
@@ -88,8 +89,11 @@ impl View {
                 serde_json::from_slice(text::member(about, "uid")?).ok()?,
             ));
         }
+        let revision = version_of(answer)?.parse().ok()?;
+        if self.namespace.is_none() && self.params == ListParams::default() {
+            return Some(Sign::Revision(revision));
+        }
         let meta = Meta::parse(answer).ok()?;
-        let revision = meta.resource_version.parse().ok()?;
         if self.selects(&meta, answer) {
             Some(Sign::Revision(revision))
         } else {

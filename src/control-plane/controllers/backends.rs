@@ -10,7 +10,6 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sampan_client::{Change, Lister, ObjectKey};
 
 use crate::index::Index;
-use crate::labels::selector_of_map;
 use crate::pods;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -150,13 +149,9 @@ pub(crate) fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
 
 /// The pods that a Service selects.
 pub(crate) fn selected(service: &Service, pods: &Lister<Pod>) -> Vec<Arc<Pod>> {
-    let Some(spec) = selecting_spec(service) else {
-        return Vec::new();
-    };
-    let selector = selector_of_map(spec.selector.as_ref());
-    pods.select(service.metadata.namespace.as_deref(), |labels| {
-        selector.matches(labels)
-    })
+    let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
+    let selector = selecting_spec(service).and_then(|spec| spec.selector.as_ref());
+    selector.map_or_else(Vec::new, |labels| pods.with_labels(namespace, labels))
 }
 
 /// The Services that select or selected the pod, if the change can affect their endpoints.

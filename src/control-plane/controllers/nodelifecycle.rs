@@ -284,8 +284,8 @@ impl NodeLifecycleController {
     }
 
     fn ready_pods(&self, node: &str) -> Vec<Arc<Pod>> {
-        let mut pods = self.pods.list(None);
-        pods.retain(|pod| pods::node_name(pod) == node && pods::is_ready(pod));
+        let mut pods = self.pods.on_node(node);
+        pods.retain(|pod| pods::is_ready(pod));
         pods
     }
 }

@@ -137,10 +137,10 @@ fn keys_of_node(change: &Change<Node>, pods: &Lister<Pod>) -> Vec<ObjectKey> {
     if !is_lost {
         return Vec::new();
     }
-    let name = owner::name(&node.metadata);
-    let pods = pods.list(None);
-    let here = pods.iter().filter(|pod| pods::node_name(pod) == name);
-    here.map(|pod| ObjectKey::of(&pod.metadata)).collect()
+    let here = pods.on_node(owner::name(&node.metadata));
+    here.iter()
+        .map(|pod| ObjectKey::of(&pod.metadata))
+        .collect()
 }
 
 fn keys_of_pod(change: &Change<Pod>, nodes: &Lister<Node>) -> Vec<ObjectKey> {
@@ -148,10 +148,11 @@ fn keys_of_pod(change: &Change<Pod>, nodes: &Lister<Node>) -> Vec<ObjectKey> {
         return Vec::new();
     };
     let name = pods::node_name(new);
-    let node = nodes.get(None, name);
     let is_concerned = match owner::is_deleting(&new.metadata) {
-        true => node.is_none_or(|node| is_out_of_service(&node)),
-        false => !name.is_empty() && node.is_none(),
+        true => nodes
+            .get(None, name)
+            .is_none_or(|node| is_out_of_service(&node)),
+        false => !name.is_empty() && nodes.get_bytes(&ObjectKey::cluster(name)).is_none(),
     };
     if is_concerned {
         vec![ObjectKey::of(&new.metadata)]

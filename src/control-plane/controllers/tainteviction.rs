@@ -228,13 +228,7 @@ fn keys_of_node(change: &Change<Node>, nodes: &Lister<Node>, pods: &Lister<Pod>)
     if before != evicting_taints(new) {
         names.push(owner::name(&new.metadata).to_owned());
     }
-    if names.is_empty() {
-        return Vec::new();
-    }
-    let pods = pods.list(None);
-    let here = pods
-        .iter()
-        .filter(|pod| names.iter().any(|name| name == pods::node_name(pod)));
+    let here = names.iter().flat_map(|name| pods.on_node(name));
     here.map(|pod| ObjectKey::of(&pod.metadata)).collect()
 }
 

@@ -11,6 +11,7 @@ pub mod file_system;
 pub mod fstab;
 pub mod inbox;
 pub mod inotify;
+pub mod interner;
 pub mod listeners;
 pub mod lru;
 pub mod memory;

@@ -15,10 +15,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use sampan_api::text::from_member;
 use sampan_api::{GroupVersionResource, Meta, ResourceDef, Target, Verb};
 use sampan_client::reflector::{Reflector, Sink};
 use sampan_client::{ListParams, Queue, Recorder, runtime};
 use sampan_util::{Shutdown, task};
+use serde::Deserialize as _;
 use tokio::sync::{Notify, watch};
 
 use crate::context::Context;
@@ -252,7 +254,9 @@ struct GraphSink {
 
 impl GraphSink {
     fn read(&self, object: &Bytes) -> Option<Meta> {
-        match Meta::from_bytes(object) {
+        // Only the metadata is scanned.
+        let metadata = from_member(object, "metadata").unwrap_or_default();
+        match Meta::deserialize(&mut serde_json::Deserializer::from_slice(metadata)) {
             Ok(meta) => Some(meta),
             Err(error) => {
                 tracing::error!(resource = %self.row.resource, %error, "cannot read an object");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sampan_api::meta::OwnerReference;
 use sampan_api::{GroupVersionResource, Meta, ResourceDef};
 use sampan_client::ObjectKey;
+use sampan_util::interner::Interner;
 use sampan_util::memory::Shrink as _;
 
 pub(crate) type Uid = Arc<str>;
@@ -59,7 +60,7 @@ impl DeletionState {
 pub(crate) struct Node {
     pub(crate) row: Arc<WatchedResource>,
     pub(crate) key: ObjectKey,
-    pub(crate) owners: Vec<OwnerReference>,
+    pub(crate) owners: Arc<[OwnerReference]>,
     pub(crate) going: DeletionState,
 }
 
@@ -68,7 +69,7 @@ impl Node {
         Self {
             row: Arc::clone(row),
             key: ObjectKey::new(meta.namespace.clone(), meta.name.clone()),
-            owners: meta.owner_references.clone(),
+            owners: meta.owner_references.as_slice().into(),
             going: DeletionState::of(meta),
         }
     }
@@ -88,6 +89,7 @@ pub(crate) struct Graph {
     /// Owners whose deletion was observed and that still have dependents. If their CRD is deleted too, this is the only
     /// record.
     gone: HashMap<String, Node>,
+    owner_lists: Interner<[OwnerReference]>,
 }
 
 impl Graph {
@@ -115,11 +117,12 @@ impl Graph {
     /// Adds or updates an object; returns the resulting collection candidates.
     pub(crate) fn apply(&mut self, row: &Arc<WatchedResource>, meta: &Meta) -> Vec<Uid> {
         let uid: Uid = meta.uid.as_str().into();
-        let node = Node::new(row, meta);
+        let mut node = Node::new(row, meta);
+        node.owners = self.owner_lists.intern(node.owners);
         let going = node.going;
         let old = self.unlink(&uid);
         self.gone.remove(&*uid);
-        for owner in &node.owners {
+        for owner in &*node.owners {
             let dependents = self.dependents.entry(owner.uid.clone()).or_default();
             dependents.insert(Arc::clone(&uid));
         }
@@ -128,7 +131,7 @@ impl Graph {
             doubtful.push(Arc::clone(&uid));
         }
         // Owners that wait for this one to stop blocking them.
-        for owner in old.iter().flat_map(|old| &old.owners) {
+        for owner in old.iter().flat_map(|old| &*old.owners) {
             if old.as_ref().is_some_and(|old| old.blocks(&owner.uid)) && !node.blocks(&owner.uid) {
                 doubtful.extend(self.waiting_owner(&owner.uid));
             }
@@ -149,7 +152,7 @@ impl Graph {
         };
         let mut doubtful = self.dependent_uids(uid);
         let has_dependents = !doubtful.is_empty();
-        for owner in &node.owners {
+        for owner in &*node.owners {
             doubtful.extend(self.waiting_owner(&owner.uid));
         }
         if has_dependents {
@@ -221,7 +224,7 @@ impl Graph {
     fn unlink(&mut self, uid: &str) -> Option<Node> {
         let node = self.nodes.remove(uid)?;
         self.nodes.shrink_if_sparse();
-        for owner in &node.owners {
+        for owner in &*node.owners {
             if let Some(dependents) = self.dependents.get_mut(&owner.uid) {
                 dependents.remove(uid);
                 if dependents.is_empty() {

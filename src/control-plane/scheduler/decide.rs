@@ -275,6 +275,7 @@ pub fn choose(request: &Request<'_>, feasible: &[usize], more: &[i64]) -> usize 
     for (total, at) in totals.iter_mut().zip(feasible) {
         if request
             .pod
+            .pending
             .hinted_nodes
             .contains(&request.snapshot.nodes()[*at].name)
         {
@@ -332,7 +333,7 @@ pub fn refuse(request: &Request<'_>, found: NodeSearchResult) -> Diagnosis {
         }),
         refused: found.refused,
         refused_by,
-        devices: match request.pod.devices.is_empty() {
+        devices: match request.pod.pending.devices.is_empty() {
             true => "no new claims to deallocate",
             false => "still not schedulable",
         },

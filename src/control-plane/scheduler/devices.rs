@@ -302,6 +302,7 @@ impl Devices {
         }
 
         let claims: Vec<&Claim> = pod
+            .pending
             .devices
             .iter()
             .map(|wanted| self.usable(pod, wanted))
@@ -337,7 +338,7 @@ impl Devices {
         }
 
         let mut extended = Vec::new();
-        for resource in &pod.extended_resources {
+        for resource in &pod.pending.extended_resources {
             if let Some(class) = self.class_for(&resource.name) {
                 classes.insert(class, &self.classes[class].rules);
                 extended.push((resource, class));
@@ -423,7 +424,7 @@ impl Devices {
     /// A claim that no other pod uses and whose allocation excludes one of these nodes; it can be deallocated and
     /// allocated again.
     pub fn blocking_claim(&self, pod: &PodInfo, nodes: &[&NodeInfo]) -> Option<Arc<ResourceClaim>> {
-        let claims = pod.devices.iter().filter_map(|wanted| {
+        let claims = pod.pending.devices.iter().filter_map(|wanted| {
             let key = ObjectKey::new(pod.namespace.clone(), wanted.name.clone());
             self.claims.get(&key)
         });
@@ -521,7 +522,7 @@ impl DeviceNeeds<'_> {
                 Err(MISSING_FEATURE.format([&feature.name()]).into())
             }
             // The kubelet would wait for that claim for ever.
-            None if self.pod.names_extended_claim => Err(NOT_BACKED.into()),
+            None if self.pod.pending.names_extended_claim => Err(NOT_BACKED.into()),
             _ => Ok(()),
         }
     }

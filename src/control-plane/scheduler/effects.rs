@@ -379,7 +379,7 @@ fn rfc3339(time: Timestamp) -> String {
 
 /// `None` if the pod's status is up to date.
 fn status_patch(pod: &PodInfo, report: &Report, now: Timestamp) -> Option<Patch> {
-    let current = pod.condition.clone().unwrap_or_default();
+    let current = pod.pending.condition.clone().unwrap_or_default();
     let wanted = ScheduledCondition {
         status: "False".to_owned(),
         reason: report.reason.to_owned(),

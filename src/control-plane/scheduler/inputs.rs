@@ -11,7 +11,8 @@ use sampan_util::lru::Lru;
 
 use crate::pod_info::{Owner, PodInfo};
 use crate::preemption::Budget;
-use crate::selector::{Labels, Selector};
+use crate::selector::Selector;
+use crate::service_selectors::ServiceSelectors;
 
 /// Capacity of the cache of controller selectors.
 const SELECTOR_CACHE_SIZE: usize = 1024;
@@ -19,7 +20,7 @@ const SELECTOR_CACHE_SIZE: usize = 1024;
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 
 pub struct SchedulingInputs {
-    services: HashMap<String, HashMap<String, Labels>>,
+    services: ServiceSelectors,
     budgets: HashMap<ObjectKey, Budget>,
     budget_list: Vec<Budget>,
     owners: Owners,
@@ -36,7 +37,7 @@ struct Owners {
 impl SchedulingInputs {
     pub fn new(informers: &Informers) -> Self {
         Self {
-            services: HashMap::new(),
+            services: ServiceSelectors::default(),
             budgets: HashMap::new(),
             budget_list: Vec::new(),
             owners: Owners {
@@ -49,29 +50,16 @@ impl SchedulingInputs {
     }
 
     pub fn set_service(&mut self, service: &Service) {
-        let key = ObjectKey::of(&service.metadata);
         let selector = service
             .spec
             .as_ref()
-            .and_then(|spec| spec.selector.clone())
-            .unwrap_or_default();
-        if selector.is_empty() {
-            return self.remove_service(service);
-        }
+            .and_then(|spec| spec.selector.as_ref());
         self.services
-            .entry(key.namespace)
-            .or_default()
-            .insert(key.name, selector);
+            .set(ObjectKey::of(&service.metadata), selector);
     }
 
     pub fn remove_service(&mut self, service: &Service) {
-        let key = ObjectKey::of(&service.metadata);
-        if let Some(services) = self.services.get_mut(&key.namespace) {
-            services.remove(&key.name);
-            if services.is_empty() {
-                self.services.remove(&key.namespace);
-            }
-        }
+        self.services.set(ObjectKey::of(&service.metadata), None);
     }
 
     pub fn set_budget(&mut self, budget: &PodDisruptionBudget) {
@@ -104,24 +92,15 @@ impl SchedulingInputs {
 
     /// The default topology spread selector of a pod without constraints: the pods of its Services and its controller.
     pub fn default_spread(&mut self, pod: &PodInfo) -> Option<Selector> {
-        if !pod.spread.is_empty() {
+        if !pod.pending.spread.is_empty() {
             return None;
         }
         let mut selector = Selector::default();
-        for wanted in self
-            .services
-            .get(&pod.namespace)
-            .into_iter()
-            .flat_map(HashMap::values)
-        {
-            if wanted
-                .iter()
-                .all(|(key, value)| pod.labels.get(key) == Some(value))
-            {
-                selector.require_all(wanted);
-            }
+        for (key, value) in self.services.selecting(&pod.namespace, &pod.labels) {
+            selector.require(key, value);
         }
         if let Some(of_owner) = pod
+            .pending
             .owner
             .as_ref()
             .and_then(|owner| self.owner_selector(&pod.namespace, owner))

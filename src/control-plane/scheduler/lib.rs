@@ -27,6 +27,7 @@ pub mod replacement;
 pub mod resources;
 pub mod scheduler;
 pub mod selector;
+mod service_selectors;
 pub mod snapshot;
 pub mod topology;
 pub mod volumes;

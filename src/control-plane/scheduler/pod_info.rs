@@ -1,6 +1,6 @@
 //! A pod's scheduling data, parsed once for all plugins.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -175,7 +175,7 @@ pub struct PodInfo {
     pub name: String,
     pub resource_version: String,
     pub generation: Option<i64>,
-    pub labels: Labels,
+    pub labels: Arc<Labels>,
     pub priority: i32,
     pub node_name: Option<Arc<str>>,
     /// Its nominated node.
@@ -194,7 +194,16 @@ pub struct PodInfo {
     pub anti_affinity: Affinity,
     pub claims: Vec<ClaimRef>,
     pub workload: Option<WorkloadId>,
-    /// The fields from here on matter only while the pod is unscheduled, and are empty afterwards.
+    /// Empty once the pod has a node.
+    pub pending: Arc<PendingInfo>,
+}
+
+/// Shared by all pods that have a node.
+static NOT_PENDING: LazyLock<Arc<PendingInfo>> = LazyLock::new(Arc::default);
+
+/// What matters only while a pod is unscheduled.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct PendingInfo {
     pub gates: Vec<String>,
     pub condition: Option<ScheduledCondition>,
     pub owner: Option<Owner>,
@@ -225,9 +234,14 @@ impl PodInfo {
     pub fn new(pod: &Pod) -> Self {
         let mut info = Self::basics(pod);
         if info.node_name.is_none() {
-            info.read_wishes(pod);
+            let labels = Arc::clone(&info.labels);
+            info.pending_mut().read(pod, &labels);
         }
         info
+    }
+
+    pub fn pending_mut(&mut self) -> &mut PendingInfo {
+        Arc::make_mut(&mut self.pending)
     }
 
     fn basics(pod: &Pod) -> Self {
@@ -249,7 +263,7 @@ impl PodInfo {
             name: metadata.name.clone().unwrap_or_default(),
             resource_version: metadata.resource_version.clone().unwrap_or_default(),
             generation: metadata.generation,
-            labels: metadata.labels.clone().unwrap_or_default(),
+            labels: Arc::new(metadata.labels.clone().unwrap_or_default()),
             priority: spec.priority.unwrap_or(0),
             node_name: named(&spec.node_name),
             reported_nomination: nominated_node.clone(),
@@ -269,63 +283,13 @@ impl PodInfo {
             claims: claim_refs(pod),
             workload: WorkloadId::of_pod(metadata),
             namespace,
-            gates: Vec::new(),
-            condition: None,
-            owner: None,
-            tolerations: Vec::new(),
-            required_nodes: RequiredNodes::default(),
-            enforced_nodes: None,
-            preferred_nodes: Vec::new(),
-            hinted_nodes: Vec::new(),
-            replicas: 0,
-            spread: Vec::new(),
-            images: Vec::new(),
-            containers: 0,
-            features: NodeFeatures::default(),
-            devices: Vec::new(),
-            extended_resources: Box::default(),
-            names_extended_claim: false,
+            pending: Arc::clone(&NOT_PENDING),
         }
-    }
-
-    fn read_wishes(&mut self, pod: &Pod) {
-        let Some(spec) = pod.spec.as_ref() else {
-            return;
-        };
-        self.gates = spec
-            .scheduling_gates
-            .iter()
-            .flatten()
-            .map(|gate| gate.name.clone())
-            .collect();
-        self.condition = pod.status.as_ref().and_then(scheduled_condition);
-        self.owner = controller_of(pod);
-        self.tolerations = spec.tolerations.clone().unwrap_or_default();
-        self.required_nodes = required_nodes(spec);
-        self.preferred_nodes = node_affinity(spec).map(preferred_terms).unwrap_or_default();
-        let constraints = spec.topology_spread_constraints.iter().flatten();
-        self.spread = constraints
-            .map(|each| SpreadConstraint::new(each, &self.labels))
-            .collect();
-        match devices::claims_of_pod(pod) {
-            Some(claims) => self.devices = claims,
-            None => self
-                .gates
-                .push("its ResourceClaims have not been created yet".to_owned()),
-        }
-        self.extended_resources = devices::ExtendedResource::all_of(pod).into();
-        self.names_extended_claim = pod
-            .status
-            .as_ref()
-            .is_some_and(|status| status.extended_resource_claim_status.is_some());
-        self.images = images(spec);
-        self.features = used_features(pod, spec);
-        self.containers = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);
     }
 
     /// Whether it has claims, or requests that could need one.
     pub fn may_need_devices(&self) -> bool {
-        !self.devices.is_empty() || !self.extended_resources.is_empty()
+        !self.pending.devices.is_empty() || !self.pending.extended_resources.is_empty()
     }
 
     pub fn has_affinity(&self) -> bool {
@@ -357,11 +321,51 @@ impl PodInfo {
             generation: None,
             nominated_node: None,
             reported_nomination: None,
-            condition: None,
+            pending: Arc::new(PendingInfo {
+                condition: None,
+                ..PendingInfo::clone(&info.pending)
+            }),
             started: None,
             ..info.clone()
         };
         facts(self) != facts(other)
+    }
+}
+
+impl PendingInfo {
+    fn read(&mut self, pod: &Pod, labels: &Labels) {
+        let Some(spec) = pod.spec.as_ref() else {
+            return;
+        };
+        self.gates = spec
+            .scheduling_gates
+            .iter()
+            .flatten()
+            .map(|gate| gate.name.clone())
+            .collect();
+        self.condition = pod.status.as_ref().and_then(scheduled_condition);
+        self.owner = controller_of(pod);
+        self.tolerations = spec.tolerations.clone().unwrap_or_default();
+        self.required_nodes = required_nodes(spec);
+        self.preferred_nodes = node_affinity(spec).map(preferred_terms).unwrap_or_default();
+        let constraints = spec.topology_spread_constraints.iter().flatten();
+        self.spread = constraints
+            .map(|each| SpreadConstraint::new(each, labels))
+            .collect();
+        match devices::claims_of_pod(pod) {
+            Some(claims) => self.devices = claims,
+            None => self
+                .gates
+                .push("its ResourceClaims have not been created yet".to_owned()),
+        }
+        self.extended_resources = devices::ExtendedResource::all_of(pod).into();
+        self.names_extended_claim = pod
+            .status
+            .as_ref()
+            .is_some_and(|status| status.extended_resource_claim_status.is_some());
+        self.images = images(spec);
+        self.features = used_features(pod, spec);
+        self.containers = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);
     }
 }
 

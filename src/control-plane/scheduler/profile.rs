@@ -153,8 +153,11 @@ impl Profile {
     pub fn adapt(&self, pod: &mut PodInfo) {
         pod.requests.ignore(|resource| self.ignores(resource));
         if pod.node_name.is_none() {
-            pod.enforced_nodes.clone_from(&self.enforced_nodes);
-            pod.preferred_nodes.extend_from_slice(&self.preferred_nodes);
+            let pending = pod.pending_mut();
+            pending.enforced_nodes.clone_from(&self.enforced_nodes);
+            pending
+                .preferred_nodes
+                .extend_from_slice(&self.preferred_nodes);
         }
     }
 

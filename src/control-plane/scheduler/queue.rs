@@ -151,7 +151,7 @@ impl Queue {
 
     fn insert(&mut self, waiting: QueuedPod) {
         let uid = waiting.pod.uid.clone();
-        let gated = !waiting.pod.gates.is_empty();
+        let gated = !waiting.pod.pending.gates.is_empty();
         self.forget_place(&uid);
         self.pods.insert(uid.clone(), waiting);
         if !gated {
@@ -166,7 +166,7 @@ impl Queue {
             return self.add(pod);
         };
         let differs = pod.schedules_differently(&waiting.pod);
-        let gated = !pod.gates.is_empty();
+        let gated = !pod.pending.gates.is_empty();
         let place = waiting.place;
         waiting.pod = pod;
         match place {
@@ -307,7 +307,7 @@ impl Queue {
             *missed = true;
             return;
         }
-        if waiting.place != QueueState::Refused || !waiting.pod.gates.is_empty() {
+        if waiting.place != QueueState::Refused || !waiting.pod.pending.gates.is_empty() {
             return;
         }
         let (refused_at, attempts) = (waiting.refused_at, waiting.attempts);

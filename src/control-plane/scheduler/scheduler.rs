@@ -14,6 +14,7 @@ use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 use sampan_client::{Change, Client, Informers, Lister};
+use sampan_util::interner::Interner;
 use sampan_util::{Inbox, Shutdown};
 
 use crate::decide::{Decision, Request};
@@ -30,6 +31,7 @@ use crate::pod_info::PodInfo;
 use crate::preemption::Preemption;
 use crate::profile::{self, Configuration, Profile};
 use crate::queue::{Queue, QueuedPod};
+use crate::selector::Labels;
 use crate::snapshot::Snapshot;
 use crate::volumes::VolumeChoice;
 
@@ -88,6 +90,7 @@ pub async fn run(
         ),
         extenders,
         pods: informers.lister(),
+        label_sets: Interner::default(),
         profiles: configuration.profiles,
         hints,
         messages: messages.clone(),
@@ -193,6 +196,7 @@ struct Scheduler {
     effects: Effects,
     extenders: Arc<Extenders>,
     pods: Lister<Pod>,
+    label_sets: Interner<Labels>,
     /// Pods that name none of these are ignored.
     profiles: Vec<Profile>,
     hints: crate::PlacementHints,

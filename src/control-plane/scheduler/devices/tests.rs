@@ -54,7 +54,7 @@ impl World {
     /// A claim that the pod uses.
     fn claim(&mut self, name: &str, devices: Value) {
         self.known_claim(name, devices, json!({}));
-        self.pod.devices.push(ClaimRef {
+        self.pod.pending_mut().devices.push(ClaimRef {
             name: name.to_owned(),
             own: false,
         });
@@ -175,7 +175,7 @@ fn nobody_gets_what_others_have() {
     world.known_claim("7", one.clone(), status);
     let mut other = pod("other");
     world.claim("8", one.clone());
-    std::mem::swap(&mut other.devices, &mut world.pod.devices);
+    std::mem::swap(&mut other.pending, &mut world.pod.pending);
     let choice = world
         .devices
         .needs(&other)
@@ -186,7 +186,7 @@ fn nobody_gets_what_others_have() {
     world.devices.reserve(other.uid.clone(), choice);
     world.claim("1", one);
     assert_eq!(world.on("a"), texts(&["gpu=2"]));
-    std::mem::swap(&mut other.devices, &mut world.pod.devices);
+    std::mem::swap(&mut other.pending, &mut world.pod.pending);
     let pending = "resource claim n/8 is in the process of being allocated";
     assert_eq!(world.on("a"), refused(pending));
     assert!(world.devices.release(&other.uid));
@@ -305,7 +305,7 @@ fn tainted_devices_are_for_those_who_tolerate_them() {
     );
     world.claim("1", json!({"requests": [request("gpu", json!({}))]}));
     assert_eq!(world.on("a"), refused(NOT_ENOUGH));
-    world.pod.devices.clear();
+    world.pod.pending_mut().devices.clear();
     let tolerates = json!({"tolerations": [{"key": "broken", "operator": "Exists"}]});
     world.claim("2", json!({"requests": [request("gpu", tolerates)]}));
     assert_eq!(world.on("a"), texts(&["gpu=0"]));
@@ -359,10 +359,10 @@ fn a_device_may_serve_several_as_far_as_it_reaches() {
         Some("00000000-0000-4000-8000-000000000002")
     );
     world.devices.reserve(Arc::from("other"), choice);
-    world.pod.devices.clear();
+    world.pod.pending_mut().devices.clear();
     world.claim("2", asks("5"));
     assert_eq!(world.on("a"), refused(NOT_ENOUGH));
-    world.pod.devices.clear();
+    world.pod.pending_mut().devices.clear();
     world.claim("3", asks("4"));
     assert_eq!(world.on("a"), texts(&["nic=nic"]));
 }
@@ -400,7 +400,7 @@ fn a_claim_that_has_devices_binds_its_pods_to_them() {
 #[test]
 fn what_is_missing_is_named() {
     let mut world = World::new();
-    world.pod.devices.push(ClaimRef {
+    world.pod.pending_mut().devices.push(ClaimRef {
         name: "gone".to_owned(),
         own: false,
     });
@@ -408,14 +408,14 @@ fn what_is_missing_is_named() {
         world.on("a"),
         refused("could not find ResourceClaim \"n/gone\"")
     );
-    world.pod.devices.clear();
+    world.pod.pending_mut().devices.clear();
     let other = json!({"name": "r", "exactly": {"deviceClassName": "unknown"}});
     world.claim("1", json!({"requests": [other]}));
     assert_eq!(
         world.on("a"),
         refused("request r: device class unknown does not exist")
     );
-    world.pod.devices.clear();
+    world.pod.pending_mut().devices.clear();
     world.slice("a", json!([{"name": "0"}]));
     world.claim(
         "2",

@@ -36,7 +36,7 @@ fn refuse(reason: Arc<str>) -> Verdict {
 }
 
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
-    if cycle.pod.devices.is_empty() {
+    if cycle.pod.pending.devices.is_empty() {
         return None;
     }
     let needs = cycle.snapshot.devices().needs(cycle.pod).ok()?;
@@ -51,7 +51,11 @@ fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
         Event::DevicesChanged | Event::NodeAdded(_) | Event::NodeChanged { .. } => true,
         Event::DeviceClaimChanged(claim) => {
             pod.namespace == claim.namespace
-                && (pod.devices.iter().any(|used| used.name == claim.name)
+                && (pod
+                    .pending
+                    .devices
+                    .iter()
+                    .any(|used| used.name == claim.name)
                     || claim.name == extended_claim_name(&pod.name, &pod.uid))
         }
         _ => false,

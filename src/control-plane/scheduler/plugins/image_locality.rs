@@ -18,6 +18,7 @@ const MAX_SIZE_PER_CONTAINER: i64 = 1000 * MEBIBYTE;
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     let (pod, snapshot) = (cycle.pod, cycle.snapshot);
     if pod
+        .pending
         .images
         .iter()
         .all(|image| snapshot.nodes_with_image(image) == 0)
@@ -25,9 +26,10 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
         return None;
     }
     let total = snapshot.nodes().len() as f64;
-    let most = MAX_SIZE_PER_CONTAINER * i64::try_from(pod.containers).unwrap_or(1).max(1);
+    let most = MAX_SIZE_PER_CONTAINER * i64::try_from(pod.pending.containers).unwrap_or(1).max(1);
     let raw = move |node: &NodeInfo| {
         let present = pod
+            .pending
             .images
             .iter()
             .filter_map(|image| Some((image, *node.images.get(image)?)));

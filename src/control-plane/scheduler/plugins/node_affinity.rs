@@ -16,8 +16,8 @@ pub const PLUGIN: Plugin = Plugin {
 };
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
-    let required = &cycle.pod.required_nodes;
-    if required.is_empty() && cycle.pod.enforced_nodes.is_none() {
+    let required = &cycle.pod.pending.required_nodes;
+    if required.is_empty() && cycle.pod.pending.enforced_nodes.is_none() {
         return Prepared::Skip;
     }
     let filter: NodeFilter<'_> = Box::new(move |node| {
@@ -40,7 +40,8 @@ fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
 
 fn is_allowed(pod: &PodInfo, node: &NodeInfo) -> bool {
     let matches = |term: &NodeTerm| term.matches(&node.name, &node.labels);
-    pod.enforced_nodes
+    pod.pending
+        .enforced_nodes
         .as_ref()
         .is_none_or(|terms| terms.iter().any(matches))
 }
@@ -60,7 +61,7 @@ fn named_nodes(terms: &[NodeTerm]) -> Option<Vec<&str>> {
 }
 
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
-    let preferred = &cycle.pod.preferred_nodes;
+    let preferred = &cycle.pod.pending.preferred_nodes;
     if preferred.is_empty() {
         return None;
     }
@@ -78,6 +79,6 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
 
 fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
     event.node_newly(|node| {
-        is_allowed(pod, node) && pod.required_nodes.matches(&node.name, &node.labels)
+        is_allowed(pod, node) && pod.pending.required_nodes.matches(&node.name, &node.labels)
     })
 }

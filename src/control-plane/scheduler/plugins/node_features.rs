@@ -21,7 +21,10 @@ pub const PLUGIN: Plugin = Plugin {
 const PREFERRED: NodeFeature = NodeFeature::SafeTcpSendSysctls;
 
 fn required(pod: &PodInfo) -> impl Iterator<Item = NodeFeature> {
-    pod.features.iter().filter(|feature| *feature != PREFERRED)
+    pod.pending
+        .features
+        .iter()
+        .filter(|feature| *feature != PREFERRED)
 }
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
@@ -42,10 +45,15 @@ fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
 }
 
 fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
-    cycle.pod.features.contains(PREFERRED).then(|| Scorer {
-        raw: Box::new(|node: &NodeInfo| i64::from(node.features.contains(PREFERRED))),
-        normalize: Normalize::ToMax,
-    })
+    cycle
+        .pod
+        .pending
+        .features
+        .contains(PREFERRED)
+        .then(|| Scorer {
+            raw: Box::new(|node: &NodeInfo| i64::from(node.features.contains(PREFERRED))),
+            normalize: Normalize::ToMax,
+        })
 }
 
 fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {

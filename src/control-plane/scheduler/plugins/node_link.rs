@@ -107,7 +107,7 @@ impl<'a> HomeRule<'a> {
                 taken.insert(domain);
             }
         }
-        taken == domains && pod.replicas > domains.len()
+        taken == domains && pod.pending.replicas > domains.len()
     }
 
     /// Whether the pod network leads to the node from all of home. A node that is down cannot object, but its last
@@ -120,7 +120,7 @@ impl<'a> HomeRule<'a> {
 
     /// Whether the node selector and the required node affinity rule out home, or single out the node.
     fn is_required(&self, node: &NodeInfo) -> bool {
-        let required = &self.cycle.pod.required_nodes;
+        let required = &self.cycle.pod.pending.required_nodes;
         let allows = |node: &&NodeInfo| required.matches(&node.name, &node.labels);
         let mut terms = required.terms.iter().flatten();
         !self.workers.iter().any(allows) || terms.any(|term| self.singles_out(term, node))
@@ -128,10 +128,16 @@ impl<'a> HomeRule<'a> {
 
     /// The same for a term of the preferred node affinity.
     fn is_preferred(&self, node: &NodeInfo) -> bool {
-        self.cycle.pod.preferred_nodes.iter().any(|(_, term)| {
-            let matches = |node: &&NodeInfo| term.matches(&node.name, &node.labels);
-            self.singles_out(term, node) || (matches(&node) && !self.workers.iter().any(matches))
-        })
+        self.cycle
+            .pod
+            .pending
+            .preferred_nodes
+            .iter()
+            .any(|(_, term)| {
+                let matches = |node: &&NodeInfo| term.matches(&node.name, &node.labels);
+                self.singles_out(term, node)
+                    || (matches(&node) && !self.workers.iter().any(matches))
+            })
     }
 
     fn singles_out(&self, term: &NodeTerm, node: &NodeInfo) -> bool {
@@ -158,7 +164,7 @@ fn is_reserved(node: &NodeInfo, pod: &PodInfo) -> bool {
     node.taints.iter().any(|taint| {
         CONTROL_PLANE_TAINTS.contains(&taint.key.as_str())
             && taint.effect != "PreferNoSchedule"
-            && !tolerates(&pod.tolerations, taint)
+            && !tolerates(&pod.pending.tolerations, taint)
     })
 }
 

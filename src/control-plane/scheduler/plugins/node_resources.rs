@@ -156,6 +156,7 @@ fn wakes(pod: &PodInfo, event: &Event<'_>, snapshot: &Snapshot) -> bool {
                 && fits(pod, new, devices)
         }
         Event::DevicesChanged => pod
+            .pending
             .extended_resources
             .iter()
             .any(|resource| devices.class_for(&resource.name).is_some()),

@@ -30,7 +30,7 @@ fn tolerates_cordon(pod: &PodInfo) -> bool {
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };
-    tolerates(&pod.tolerations, &taint)
+    tolerates(&pod.pending.tolerations, &taint)
 }
 
 fn wakes(_: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {

@@ -17,7 +17,7 @@ pub const PLUGIN: Plugin = Plugin {
 };
 
 fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
-    let tolerations = &cycle.pod.tolerations;
+    let tolerations = &cycle.pod.pending.tolerations;
     Prepared::Filter(Box::new(move |node| {
         Verdict::unresolvable_unless(!has_untolerated(node, tolerations), Rejection::Taint.text())
     }))
@@ -34,6 +34,7 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
     }
     let tolerations: Vec<&Toleration> = cycle
         .pod
+        .pending
         .tolerations
         .iter()
         .filter(|each| matches!(each.effect.as_deref(), None | Some("" | "PreferNoSchedule")))
@@ -52,7 +53,7 @@ fn score<'a>(cycle: Cycle<'a>, _: &[usize]) -> Option<Scorer<'a>> {
 }
 
 fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
-    event.node_newly(|node| !has_untolerated(node, &pod.tolerations))
+    event.node_newly(|node| !has_untolerated(node, &pod.pending.tolerations))
 }
 
 /// Whether a taint of the node keeps a pod with these tolerations from being scheduled.

@@ -60,7 +60,7 @@ static USUAL: LazyLock<[SpreadConstraint; 2]> = LazyLock::new(|| {
 impl<'a> SpreadRules<'a> {
     /// `None` if there are none.
     fn new(cycle: Cycle<'a>, hard: bool) -> Option<Self> {
-        let own = &cycle.pod.spread;
+        let own = &cycle.pod.pending.spread;
         let (given, relatives) = match own.is_empty() {
             true => (
                 cycle.profile.default_spread.as_deref(),
@@ -201,8 +201,8 @@ fn filter(cycle: Cycle<'_>) -> Prepared<'_> {
 
 /// Whether the node's pods count at all, by the constraint's inclusion policies.
 fn counts_node(pod: &PodInfo, node: &NodeInfo, constraint: &SpreadConstraint) -> bool {
-    (!constraint.honor_affinity || pod.required_nodes.matches(&node.name, &node.labels))
-        && (!constraint.honor_taints || !has_untolerated(node, &pod.tolerations))
+    (!constraint.honor_affinity || pod.pending.required_nodes.matches(&node.name, &node.labels))
+        && (!constraint.honor_taints || !has_untolerated(node, &pod.pending.tolerations))
 }
 
 /// Whether a constraint of the pod counts the other one.
@@ -315,10 +315,11 @@ fn wakes(pod: &PodInfo, event: &Event<'_>, _: &Snapshot) -> bool {
         let selects = |each: &SpreadConstraint| each.hard && each.selector.matches(&other.labels);
         // A pod without constraints was rejected by the profile's defaults, whose selector is not known here.
         other.namespace == pod.namespace
-            && (pod.spread.is_empty() || pod.spread.iter().any(selects))
+            && (pod.pending.spread.is_empty() || pod.pending.spread.iter().any(selects))
     };
     let has_keys = |node: &NodeInfo| {
-        pod.spread
+        pod.pending
+            .spread
             .iter()
             .filter(|each| each.hard)
             .all(|each| node.labels.contains_key(&each.topology_key))

@@ -108,7 +108,7 @@ fn a_woken_pod_backs_off_while_others_wait_and_goes_early_when_none_do() {
 fn gates_hold_a_pod_until_the_last_is_gone() {
     let (mut queue, now) = (Queue::default(), Instant::now());
     let mut gated = (*pod("a", 0)).clone();
-    gated.gates = vec!["example.com/gate".to_owned()];
+    gated.pending_mut().gates = vec!["example.com/gate".to_owned()];
     queue.add(Arc::new(gated));
     assert!(queue.pop(now).is_none());
     queue.update(pod("a", 0), now);
@@ -125,7 +125,7 @@ fn a_refused_pod_that_changes_gets_another_chance() {
     same.resource_version = "2".to_owned();
     queue.update(Arc::new(same.clone()), now);
     assert!(queue.pop(now).is_none());
-    same.labels.insert("a".to_owned(), "b".to_owned());
+    Arc::make_mut(&mut same.labels).insert("a".to_owned(), "b".to_owned());
     queue.update(Arc::new(same), now);
     assert_eq!(names(&mut queue, now), ["a"]);
 }

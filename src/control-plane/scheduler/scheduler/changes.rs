@@ -132,10 +132,11 @@ impl Scheduler {
     /// Parses the pod and applies its profile.
     pub(super) fn read(&self, pod: &Pod) -> PodInfo {
         let mut info = PodInfo::new(pod);
-        if let Some(owner) = &info.owner {
-            info.hinted_nodes = self.hints.nodes_for(&owner.uid);
+        if let Some(owner) = info.pending.owner.clone() {
+            info.pending_mut().hinted_nodes = self.hints.nodes_for(&owner.uid);
             if !info.anti_affinity.required.is_empty() {
-                info.replicas = self.facts.replicas(&info.namespace, owner).unwrap_or(0);
+                info.pending_mut().replicas =
+                    self.facts.replicas(&info.namespace, &owner).unwrap_or(0);
             }
         }
         if let Some(profile) = self.profile(&info) {
@@ -153,7 +154,8 @@ impl Scheduler {
         if matches!(phase, Some("Succeeded" | "Failed")) {
             return self.pod_gone(uid);
         }
-        let info = self.read(pod);
+        let mut info = self.read(pod);
+        info.labels = self.label_sets.intern(info.labels);
         if info.node_name.is_some() {
             self.pod_placed(Arc::new(info));
         } else {

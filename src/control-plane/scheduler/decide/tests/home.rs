@@ -209,9 +209,10 @@ fn a_closed_site_is_no_domain_to_spread_to() {
 fn replicas_that_must_run_apart_get_the_site_only_if_home_is_too_small() {
     let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}});
     let apart = json!({"requiredDuringSchedulingIgnoredDuringExecution": [term]});
-    let one_of = |replicas| PodInfo {
-        replicas,
-        ..web("new", "b", json!({"affinity": {"podAntiAffinity": apart}}))
+    let one_of = |replicas| {
+        let mut pod = web("new", "b", json!({"affinity": {"podAntiAffinity": apart}}));
+        pod.pending_mut().replicas = replicas;
+        pod
     };
     let cluster = after(json!({})).pod("first", "home", of_web("a", json!({})));
     cluster.places(&one_of(2), "shed");

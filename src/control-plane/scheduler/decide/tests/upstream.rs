@@ -129,7 +129,7 @@ fn check(line: &str) -> Result<(), String> {
     let service: Option<BTreeMap<String, String>> =
         serde_json::from_value(case["service"].clone()).unwrap();
     let spread = service
-        .filter(|_| pod.spread.is_empty())
+        .filter(|_| pod.pending.spread.is_empty())
         .map(|labels| Selector::from_labels(&labels));
     let request = Request {
         budgets: &budgets,

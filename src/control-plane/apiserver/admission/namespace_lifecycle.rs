@@ -24,7 +24,7 @@ impl NamespaceLifecycle {
             .iter()
             .position(|name| name == "status.phase");
         let phase = at.and_then(|at| object.selectable.fields.get(at));
-        Some(phase.cloned().unwrap_or_default())
+        Some(phase.unwrap_or_default().into())
     }
 }
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use sampan_api::Status;
-use sampan_api::meta::{self, at, text};
+use sampan_api::meta::{self, text};
+use sampan_api::selector::LabelSet;
 use serde_json::Value;
 
-use super::cached;
 use crate::registry::hooks::{Admission, AdmissionRequest, Operation};
 use crate::registry::server::Core;
 
@@ -30,11 +30,10 @@ fn node_of<'v>(object: &'v Value, door: &str) -> Option<&'v str> {
 }
 
 /// The node's labels override the object's.
-fn label(object: &mut Value, node: &Value) {
+fn label(object: &mut Value, node_labels: &LabelSet) {
     for key in LABELS {
-        let value = at(node, &["metadata", "labels", key]);
-        if !value.is_null() {
-            meta::set(object, &["metadata", "labels", key], value.clone());
+        if let Some(value) = node_labels.get(key) {
+            meta::set(object, &["metadata", "labels", key], value);
         }
     }
 }
@@ -52,9 +51,9 @@ impl Admission for PodTopologyLabels {
         if request.def.group().is_empty()
             && request.def.plural == "pods"
             && let Some(name) = node_of(&request.object, request.subresource)
-            && let Some(node) = cached(&self.0, "", "nodes", None, name)
+            && let Some(node) = self.0.get("", "nodes", None, name)
         {
-            label(&mut request.object, &node);
+            label(&mut request.object, &node.selectable.labels);
         }
         Ok(())
     }
@@ -63,6 +62,7 @@ impl Admission for PodTopologyLabels {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::registry::object::Selectable;
     use serde_json::json;
 
     #[test]
@@ -73,7 +73,7 @@ mod tests {
         assert_eq!(node_of(&binding, ""), None);
         let node = json!({"metadata": {"labels": {
             "topology.kubernetes.io/zone": "a", "topology.kubernetes.io/region": "r", "other": "o"}}});
-        label(&mut binding, &node);
+        label(&mut binding, &Selectable::of_value(&node, &[]).labels);
         assert_eq!(
             binding["metadata"]["labels"],
             json!({"topology.kubernetes.io/zone": "a", "topology.kubernetes.io/region": "r"})

@@ -138,9 +138,7 @@ impl Filter {
                 let value = match field {
                     Field::Name => object.name(),
                     Field::Namespace => object.namespace(),
-                    Field::Selectable(index) => {
-                        selectable.fields.get(*index).map_or("", |value| value)
-                    }
+                    Field::Selectable(index) => selectable.fields.get(*index).unwrap_or_default(),
                 };
                 (value == term.value) == term.equal
             })

@@ -1,5 +1,6 @@
 //! A cached object: the bytes that are served, and the values that selectors match.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -18,7 +19,38 @@ use crate::content::Content;
 pub struct Selectable {
     pub labels: LabelSet,
     /// The values of the resource's selectable fields, in its order; empty where absent.
-    pub fields: Box<[Box<str>]>,
+    pub fields: FieldValues,
+}
+
+/// A list of strings in two allocations. An Event has a dozen selectable fields, and a cluster has many Events.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FieldValues {
+    text: Box<str>,
+    /// Where each value ends in `text`.
+    ends: Box<[u32]>,
+}
+
+impl FieldValues {
+    pub fn new(values: &[&str]) -> Self {
+        let ends = values.iter().scan(0, |end, value| {
+            *end += value.len();
+            Some(u32::try_from(*end).unwrap_or(u32::MAX))
+        });
+        Self {
+            ends: ends.collect(),
+            text: values.concat().into(),
+        }
+    }
+
+    pub fn get(&self, index: usize) -> Option<&str> {
+        let end = *self.ends.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
+        self.text.get(start as usize..end as usize)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
+        (0..self.ends.len()).filter_map(|index| self.get(index))
+    }
 }
 
 /// A selectable field, with the zero value that selectors see if it is absent.
@@ -134,7 +166,7 @@ impl Selectable {
         let texts = fields.iter().map(|field| field_text(object, &field.path));
         Self {
             labels,
-            fields: complete(texts.collect(), fields),
+            fields: complete(&Vec::from_iter(texts), fields),
         }
     }
 
@@ -142,10 +174,9 @@ impl Selectable {
         let labels = labels(object)?.into();
         let paths: Vec<&str> = fields.iter().map(|field| &*field.path).collect();
         let fields = if paths.is_empty() {
-            Box::default()
+            FieldValues::default()
         } else {
-            let texts = meta::fields(object, &paths)?;
-            complete(texts.into_iter().map(Into::into).collect(), fields)
+            complete(&meta::fields(object, &paths)?, fields)
         };
         Ok(Self { labels, fields })
     }
@@ -169,19 +200,20 @@ fn labels(object: &[u8]) -> Result<BTreeMap<String, String>, serde_json::Error> 
 }
 
 /// Replaces empty values with the field's fallback or zero value.
-fn complete(mut texts: Box<[Box<str>]>, fields: &[Field]) -> Box<[Box<str>]> {
+fn complete(texts: &[impl AsRef<str>], fields: &[Field]) -> FieldValues {
+    let mut texts = Vec::from_iter(texts.iter().map(AsRef::as_ref));
     for (index, field) in fields.iter().enumerate() {
         if texts[index].is_empty() {
             texts[index] = match field.substitute {
-                Some(other) => texts[other].clone(),
-                None => field.zero.into(),
+                Some(other) => texts[other],
+                None => field.zero,
             };
         }
     }
-    texts
+    FieldValues::new(&texts)
 }
 
-fn field_text(object: &Value, path: &str) -> Box<str> {
+fn field_text<'a>(object: &'a Value, path: &str) -> Cow<'a, str> {
     let found = path
         .split('.')
         .try_fold(object, |value, step| value.get(step));
@@ -323,7 +355,7 @@ mod tests {
         );
         let value = |name: &str| {
             let index = pods.selectable.iter().position(|field| field == name);
-            &*of_tree.fields[index.unwrap()]
+            of_tree.fields.get(index.unwrap()).unwrap()
         };
         assert_eq!(value("spec.nodeName"), "n");
         assert_eq!(value("spec.hostNetwork"), "true");
@@ -331,7 +363,8 @@ mod tests {
         let rows = rows.by_resource("", "v1", "nodes").unwrap();
         let absent = Selectable::of_value(&json!({}), &Field::of(&rows));
         assert_eq!(
-            &*absent.fields[0], "false",
+            absent.fields.get(0).unwrap(),
+            "false",
             "absent is the zero of the type"
         );
     }
@@ -352,12 +385,18 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                &*Selectable::of_value(&event, &fields).fields[source],
+                Selectable::of_value(&event, &fields)
+                    .fields
+                    .get(source)
+                    .unwrap(),
                 expected
             );
             let bytes = event.to_string();
             let read = Selectable::of_bytes(bytes.as_bytes(), &fields);
-            assert_eq!(&*read.expect("it is JSON").fields[source], expected);
+            assert_eq!(
+                read.expect("it is JSON").fields.get(source).unwrap(),
+                expected
+            );
         }
     }
 }

@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(told(&topics, &change("/registry//pods/ab/x", 4)), all[..1]);
         // The topic of the old value is notified too.
         let mut object = Object::for_test("/registry//pods/b/x", 4);
-        object.selectable.fields = Box::new(["".into(), "n".into()]);
+        object.selectable.fields = crate::registry::object::FieldValues::new(&["", "n"]);
         let mut moved = change("/registry//pods/b/x", 5);
         moved.old = Some(Arc::new(object));
         assert_eq!(told(&topics, &moved), [key(ALL), of_node]);

@@ -1,10 +1,12 @@
 //! The graph of references from nodes to objects.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use parking_lot::RwLock;
 use sampan_api::meta::{self, fields};
 use sampan_api::text::member;
+use sampan_util::interner::Interner;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -32,8 +34,9 @@ pub type ObjectId = (ObjectKind, String, String);
 struct Inner {
     /// How many pods of each node refer to the object.
     nodes_of: HashMap<ObjectId, HashMap<String, usize>>,
-    /// Each pod's contribution to `nodes_of`.
+    /// Each pod's node, and its contribution to `nodes_of`.
     pods: HashMap<(String, String), PodEntry>,
+    object_lists: Interner<[ObjectId]>,
     /// The claim that each volume is bound to, and the secrets it needs.
     volumes: HashMap<String, VolumeEntry>,
     /// The volumes that reference each secret.
@@ -42,7 +45,7 @@ struct Inner {
 
 struct PodEntry {
     node: String,
-    objects: Vec<ObjectId>,
+    objects: Arc<[ObjectId]>,
 }
 
 struct VolumeEntry {
@@ -70,6 +73,10 @@ impl Graph {
                 .is_some_and(|(namespace, name)| direct(ObjectKind::Claim, namespace, name))
         };
         match kind {
+            ObjectKind::Pod => {
+                let pod = inner.pods.get(&(namespace.to_owned(), name.to_owned()));
+                pod.is_some_and(|pod| pod.node == node)
+            }
             ObjectKind::Volume => through_volume(name),
             ObjectKind::Secret => {
                 direct(kind, namespace, name)
@@ -91,12 +98,13 @@ impl Graph {
         let entry = new.and_then(|pod| pod_entry(&key, &pod));
         let mut inner = self.0.write();
         if let Some(old) = inner.pods.remove(&key) {
-            for object in old.objects {
-                inner.release(&object, &old.node);
+            for object in &*old.objects {
+                inner.release(object, &old.node);
             }
         }
-        if let Some(entry) = entry {
-            for object in &entry.objects {
+        if let Some(mut entry) = entry {
+            entry.objects = inner.object_lists.intern(entry.objects);
+            for object in &*entry.objects {
                 inner.hold(object.clone(), &entry.node);
             }
             inner.pods.insert(key, entry);
@@ -230,7 +238,7 @@ fn pod_entry(key: &(String, String), placed: &ScheduledPod<'_>) -> Option<PodEnt
     if node.is_empty() {
         return None;
     }
-    let mut objects = vec![(ObjectKind::Pod, key.0.clone(), key.1.clone())];
+    let mut objects = Vec::new();
     // A node must not gain permissions through the mirror pods that it creates.
     let annotations = placed.metadata.annotations.as_ref();
     if annotations.is_none_or(|mirror| mirror.hash.is_none()) {
@@ -243,7 +251,7 @@ fn pod_entry(key: &(String, String), placed: &ScheduledPod<'_>) -> Option<PodEnt
     }
     Some(PodEntry {
         node: node.to_owned(),
-        objects,
+        objects: objects.into(),
     })
 }
 

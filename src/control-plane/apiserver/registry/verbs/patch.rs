@@ -62,25 +62,42 @@ struct Patched {
     patch: Value,
 }
 
+impl Patched {
+    /// The patched object in the request's version, not yet decoded.
+    fn applied_to(&self, call: &Call, old: &Value) -> Result<Value, Status> {
+        let mut object = old.clone();
+        convert::from_storage(&call.def, &call.version, &mut object);
+        patching::apply(call, self.kind, &mut object, &self.patch)?;
+        patching::check_kind(call, &mut object)?;
+        Ok(object)
+    }
+}
+
 impl Source for Patched {
     fn make(&mut self, call: &mut Call, old: Option<&Value>) -> Result<Value, Status> {
         let Some(old) = old else {
             return Err(call.not_found(call.name()));
         };
-        let mut object = old.clone();
-        convert::from_storage(&call.def, &call.version, &mut object);
-        patching::apply(call, self.kind, &mut object, &self.patch)?;
-        patching::check_kind(call, &mut object)?;
+        let mut object = self.applied_to(call, old)?;
         // Strategic merge works on typed objects, the others on documents that are read again.
-        let (origin, shown) = match self.kind {
-            PatchType::Strategic => (Origin::Merge, self.patch.clone()),
-            _ => (Origin::Text, object.clone()),
+        let origin = match self.kind {
+            PatchType::Strategic => Origin::Merge,
+            _ => Origin::Text,
         };
-        let unknown =
-            codec::to_storage(call, origin, &mut object).map_err(|error| match self.kind {
-                PatchType::Strategic => bad_result(&shown, &error.of_tree),
-                _ => bad_result(&shown, &error.text),
-            })?;
+        let decoded = codec::to_storage(call, origin, &mut object);
+        if decoded.as_ref().is_ok_and(Vec::is_empty) && call.strict_errors.is_empty() {
+            return Ok(object);
+        }
+
+        // An error quotes the input of decoding. That is rare, so it is made again, and no patch pays for a copy.
+        let shown = match self.kind {
+            PatchType::Strategic => self.patch.clone(),
+            _ => self.applied_to(call, old)?,
+        };
+        let unknown = decoded.map_err(|error| match self.kind {
+            PatchType::Strategic => bad_result(&shown, &error.of_tree),
+            _ => bad_result(&shown, &error.text),
+        })?;
         patching::strictness(call, &shown, unknown)?;
         Ok(object)
     }

@@ -94,6 +94,12 @@ pub struct Server {
     pub idle: Duration,
 }
 
+/// What a new connection speaks.
+enum Protocol {
+    Http(BoxedIo, Arc<Peer>),
+    Other(BoxFuture<'static, ()>),
+}
+
 impl Server {
     pub fn new(handler: Arc<dyn Handler>, tls: Option<Arc<ServerConfig>>) -> Self {
         Self {
@@ -153,18 +159,25 @@ impl Server {
         cut.trigger();
     }
 
+    /// The handshake's state is large, so it is boxed, and freed before the connection is served.
     async fn connection(
         self: Arc<Self>,
         stream: TcpStream,
         address: SocketAddr,
         shutdown: Shutdown,
     ) {
+        match Box::pin(self.negotiate(stream, address)).await {
+            Some(Protocol::Http(stream, peer)) => Box::pin(self.http(stream, peer, shutdown)).await,
+            Some(Protocol::Other(session)) => session.await,
+            None => {}
+        }
+    }
+
+    async fn negotiate(&self, stream: TcpStream, address: SocketAddr) -> Option<Protocol> {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%address, %error, "cannot set TCP_NODELAY");
         }
-        let Ok(local_address) = stream.local_addr() else {
-            return;
-        };
+        let local_address = stream.local_addr().ok()?;
         let Some(tls) = self.tls.clone() else {
             let peer = Arc::new(Peer {
                 address,
@@ -173,7 +186,7 @@ impl Server {
                 disconnect: Arc::default(),
             });
             let stream = peer.disconnect.guard(stream);
-            return self.http(stream, peer, shutdown).await;
+            return Some(Protocol::Http(stream, peer));
         };
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(stream, tls));
         match handshake.await {
@@ -190,18 +203,16 @@ impl Server {
                 });
                 let chosen = session.alpn_protocol().unwrap_or_default();
                 let other = self.protocols.iter().find(|(name, _)| name == chosen);
-                match other.map(|(_, handler)| Arc::clone(handler)) {
-                    Some(handler) => handler.handle_tls(stream, peer).await,
-                    None => {
-                        let stream = peer.disconnect.guard(stream);
-                        self.http(stream, peer, shutdown).await;
-                    }
-                }
+                return Some(match other {
+                    Some((_, handler)) => Protocol::Other(handler.handle_tls(stream, peer)),
+                    None => Protocol::Http(peer.disconnect.guard(stream), peer),
+                });
             }
             Ok(Ok(None)) => {}
             Ok(Err(error)) => tracing::debug!(%address, %error, "TLS handshake failed"),
             Err(_) => tracing::debug!(%address, "TLS handshake timed out"),
         }
+        None
     }
 
     async fn http(&self, stream: BoxedIo, peer: Arc<Peer>, shutdown: Shutdown) {

@@ -102,8 +102,11 @@ pub(crate) async fn run(cluster: &Cluster) {
     let Some(taint) = cluster.settings.taints.first() else {
         return;
     };
-    let changed = Arc::new(Notify::new());
-    let (of_pods, of_nodes) = (Arc::clone(&changed), Arc::clone(&changed));
+    let (changed, node_changed) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (of_pods, of_nodes) = (
+        Arc::clone(&changed),
+        [&changed, &node_changed].map(Arc::clone),
+    );
     cluster.pods.on_change(move |change| {
         let may_move = plan::is_stateless_replica(change.object())
             || claims_of_replica(change.object()).next().is_some();
@@ -113,7 +116,7 @@ pub(crate) async fn run(cluster: &Cluster) {
     });
     cluster.nodes.on_change(move |change| {
         if changes_eligibility(change) {
-            of_nodes.notify_one();
+            of_nodes.iter().for_each(|signal| signal.notify_one());
         }
     });
 
@@ -121,7 +124,7 @@ pub(crate) async fn run(cluster: &Cluster) {
     let mut remote = RemoteInventories::default();
     loop {
         if live_nodes(cluster).len() < 2 {
-            changed.notified().await;
+            node_changed.notified().await;
             // Counting decodes every Node, so joins that come together share one count.
             sleep(SETTLE / 10).await;
             continue;

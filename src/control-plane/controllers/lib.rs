@@ -209,6 +209,8 @@ pub struct Settings {
     pub node_grace_period: Duration,
     /// Nodes whose machine is known to be down; they skip the grace period.
     pub lost_nodes: Option<nodelifecycle::LostNodes>,
+    /// With it, the time in which this server is stalled does not count against the grace period.
+    pub store_probe: Option<nodelifecycle::StoreProbe>,
     /// Whether Pods are replaced early, which must not happen when most nodes stop reporting at once.
     pub replaces_pods_early: bool,
     /// The default tolerations that the administrator has set, in seconds.
@@ -237,6 +239,7 @@ impl Settings {
             node_mask_v6: 64,
             node_grace_period: DEFAULT_NODE_GRACE_PERIOD,
             lost_nodes: None,
+            store_probe: None,
             replaces_pods_early: false,
             configured_tolerations: Vec::new(),
             rollback_window: |_| None,

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
@@ -31,6 +32,9 @@ const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
 /// When each lost machine was last heard from, by node name.
 pub type LostNodes = watch::Receiver<BTreeMap<String, Instant>>;
+
+/// Returns once the store has got through the writes that wait for it.
+pub type StoreProbe = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// For how long a node may be unready because its upgrade can still roll back.
 pub type RollbackWindow = fn(&Node) -> Option<Duration>;
@@ -136,8 +140,8 @@ pub struct NodeLifecycleController {
     pods: Lister<Pod>,
     heartbeats: Heartbeats,
     fleet: ZoneHealth,
-    /// Each node as of its last reconcile.
-    known: Mutex<HashMap<String, Arc<Node>>>,
+    /// The UID of each node, as of its last reconcile.
+    known: Mutex<HashMap<String, Option<String>>>,
     clock: Clock,
     grace: Duration,
     lost: Option<LostNodes>,
@@ -202,6 +206,9 @@ impl Controller<Settings> for NodeLifecycleController {
         });
         let (all, beats) = (nodes.clone(), heartbeats.clone());
         watches.mapped::<Lease>(move |change| keys_of_lease(change, &all, &beats));
+        if let Some(probe) = settings.store_probe.clone() {
+            drop(task::spawn("stalls", heartbeats.watch_stalls(probe)));
+        }
         if let Some(mut lost) = settings.lost_nodes.clone() {
             let queue = watches.queue();
             drop(task::spawn("lost-nodes", async move {
@@ -263,13 +270,16 @@ impl Controller<Settings> for NodeLifecycleController {
 }
 
 impl NodeLifecycleController {
-    /// The node, or its last known state if it was deleted.
+    /// The node, or only its name and UID if it was deleted.
     fn meet(&self, key: &ObjectKey) -> Option<(Arc<Node>, Presence)> {
         let mut known = self.known.lock();
         let Some(node) = self.nodes.get_key(key) else {
-            return Some((known.remove(&key.name)?, Presence::Gone));
+            let mut gone = Node::default();
+            gone.metadata.uid = known.remove(&key.name)?;
+            gone.metadata.name = Some(key.name.clone());
+            return Some((Arc::new(gone), Presence::Gone));
         };
-        let before = known.insert(key.name.clone(), Arc::clone(&node));
+        let before = known.insert(key.name.clone(), node.metadata.uid.clone());
         let presence = before.map_or(Presence::New, |_| Presence::Known);
         Some((node, presence))
     }

@@ -127,6 +127,10 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     settings.is_server = Arc::clone(&host.plane.images.kubelets.is_server);
     settings.node_grace_period =
         LeaseTiming::of(&host.settings, &host.plane.datastore).grace_period;
+    let plane = Arc::clone(&host.plane);
+    settings.store_probe = Some(Arc::new(move || {
+        plane.datastore.store().flush().map(drop).boxed()
+    }));
     let admission = &host.settings.apiserver.admission;
     settings.configured_tolerations = [
         admission.not_ready_toleration_seconds,

@@ -1,14 +1,15 @@
-//! Each node's last heartbeat, by a monotonic clock.
+//! Each node's last heartbeat, by a monotonic clock that leaves out the time in which this server was stalled.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use sampan_api::link::{Link, METERED_LEASE_INTERVAL};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use super::StoreProbe;
 use crate::pods;
 
 /// How long a node's last write may take to arrive.
@@ -17,9 +18,31 @@ const IN_FLIGHT: Duration = Duration::from_secs(3);
 const LEASE_SPREAD: Duration = Duration::from_secs(24);
 /// Pods that are replaced early then leave at the same time as upstream's.
 const MASS_SILENCE_DELAY: Duration = Duration::from_secs(330);
+const TICK: Duration = Duration::from_secs(5);
+/// A tick that is later than this shows a stall.
+const MIN_STALL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default)]
-pub(super) struct Heartbeats(Arc<Mutex<HashMap<String, Beats>>>);
+pub(super) struct Heartbeats(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    nodes: HashMap<String, Beats>,
+    /// `None` unless stalls are watched.
+    tick_due: Option<Instant>,
+    /// The last write of any node, until the store has been probed for the silence after it.
+    last_write: Option<Instant>,
+}
+
+impl State {
+    /// Takes this much off the silence of every node.
+    fn excuse(&mut self, stall: Duration) {
+        let now = Instant::now();
+        for beats in self.nodes.values_mut() {
+            beats.last = now.min(beats.last + stall);
+        }
+    }
+}
 
 #[derive(Clone, Copy)]
 struct Beats {
@@ -50,15 +73,50 @@ impl Beats {
 }
 
 impl Heartbeats {
-    fn table(&self) -> MutexGuard<'_, HashMap<String, Beats>> {
-        self.0.lock()
+    /// Every reader accounts for a stall, since any may be the first to run after one, or run during one.
+    fn state(&self) -> MutexGuard<'_, State> {
+        let mut state = self.0.lock();
+        let lateness = state.tick_due.map(|due| due.elapsed());
+        if let Some(stall) = lateness.filter(|lateness| *lateness > MIN_STALL) {
+            state.excuse(stall);
+            state.tick_due = Some(Instant::now());
+        }
+        state
+    }
+
+    fn table(&self) -> MappedMutexGuard<'_, HashMap<String, Beats>> {
+        MutexGuard::map(self.state(), |state| &mut state.nodes)
+    }
+
+    /// Notices when this process does not run, as when it thrashes, and when its store hangs. No heartbeat can arrive
+    /// then. Ends with the last clone of `self`.
+    pub(super) fn watch_stalls(&self, probe: StoreProbe) -> impl Future<Output = ()> + use<> {
+        let weak = Arc::downgrade(&self.0);
+        async move {
+            while let Some(heartbeats) = weak.upgrade().map(Self) {
+                heartbeats.state().tick_due = Some(Instant::now() + TICK);
+                sleep(TICK).await;
+
+                // A probe may cost a sync, and any node's write shows that the store works.
+                let is_old = |write: &mut Instant| write.elapsed() > LEASE_SPREAD;
+                let Some(last_write) = heartbeats.state().last_write.take_if(is_old) else {
+                    continue;
+                };
+                let began = Instant::now();
+                probe().await;
+                if began.elapsed() > MIN_STALL {
+                    heartbeats.state().excuse(began - last_write);
+                }
+            }
+        }
     }
 
     pub(super) fn beat(&self, node: &str) {
-        let mut table = self.table();
-        let beats = table.entry(node.to_owned()).or_default();
-        beats.last = Instant::now();
-        beats.last_write = Some(beats.last);
+        let (mut state, now) = (self.state(), Instant::now());
+        state.last_write = Some(now);
+        let beats = state.nodes.entry(node.to_owned()).or_default();
+        beats.last = now;
+        beats.last_write = Some(now);
     }
 
     pub(super) fn first_seen(&self, node: &str) {
@@ -108,9 +166,49 @@ impl Heartbeats {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use tokio::time::advance;
 
     use super::*;
+
+    /// With one node, which has just written, and a store whose probe takes this long.
+    async fn watched(probe_seconds: u64) -> Heartbeats {
+        let beats = Heartbeats::default();
+        let probe = move || sleep(Duration::from_secs(probe_seconds)).boxed();
+        tokio::spawn(beats.watch_stalls(Arc::new(probe)));
+        tokio::task::yield_now().await;
+        beats.beat("a");
+        beats
+    }
+
+    fn silence_seconds(beats: &Heartbeats) -> u64 {
+        beats.table()["a"].last.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_runs_counts_all_silence() {
+        let beats = watched(1).await;
+        sleep(Duration::from_secs(100)).await;
+        assert_eq!(silence_seconds(&beats), 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_in_which_the_server_does_not_run_is_no_silence() {
+        let beats = watched(0).await;
+        advance(Duration::from_secs(300)).await;
+        assert_eq!(silence_seconds(&beats), 5);
+        sleep(Duration::from_secs(45)).await;
+        assert_eq!(silence_seconds(&beats), 50);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_in_which_the_store_hangs_is_no_silence() {
+        let beats = watched(300).await;
+        sleep(Duration::from_secs(200)).await;
+        assert_eq!(silence_seconds(&beats), 25);
+        sleep(Duration::from_secs(175)).await;
+        assert_eq!(silence_seconds(&beats), 50);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_later_write_contradicts_a_lost_machine() {

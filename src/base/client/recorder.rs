@@ -1,11 +1,14 @@
 //! Records Events (`core/v1`).
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use parking_lot::Mutex;
 use sampan_util::lru::Lru;
 use sampan_util::{Clock, task};
 use serde_json::json;
@@ -15,7 +18,11 @@ use tokio::time::{Instant, sleep_until};
 use crate::client::{Client, Patch, Resource};
 
 /// Max queued events; further ones are dropped.
-const MAX_QUEUED: usize = 1000;
+const MAX_QUEUED: usize = 1200;
+/// The part of the queue that routine events cannot fill.
+const RESERVED_FOR_WARNINGS: usize = 200;
+/// Max events that are written together. One at a time would fall behind a controller's several workers.
+const MAX_BATCH: usize = 64;
 /// Differing messages of one object and reason within [`SIMILAR_INTERVAL`] before they are combined.
 const SIMILAR_LIMIT: u32 = 10;
 const SIMILAR_INTERVAL: Duration = Duration::from_secs(600);
@@ -75,7 +82,7 @@ impl Recorder {
                 component: Some(component.to_owned()),
                 host: (!host.is_empty()).then(|| host.to_owned()),
             },
-            correlator: Correlator::default(),
+            correlator: Mutex::default(),
             spared_reasons: reasons,
         };
         task::spawn("event-recorder", writer.run(notes));
@@ -118,7 +125,8 @@ impl Recorder {
             message: message.into(),
             at: self.clock.now(),
         };
-        if self.queue.try_send(note).is_err() {
+        let has_room = warning || self.queue.capacity() > RESERVED_FOR_WARNINGS;
+        if !has_room || self.queue.try_send(note).is_err() {
             let count = DROPPED.fetch_add(1, Ordering::Relaxed) + 1;
             if count.is_power_of_two() {
                 tracing::warn!(count, "event queue is full, dropping events");
@@ -275,35 +283,56 @@ fn subject_of(about: &ObjectReference) -> String {
 struct Writer {
     client: Client,
     source: EventSource,
-    correlator: Correlator,
+    correlator: Mutex<Correlator>,
     spared_reasons: &'static [&'static str],
 }
 
 impl Writer {
-    async fn run(mut self, mut notes: mpsc::Receiver<PendingEvent>) {
+    async fn run(self, mut notes: mpsc::Receiver<PendingEvent>) {
         let mut next_expiry = Instant::now();
         loop {
-            let note = tokio::select! {
-                note = notes.recv() => note,
-                () = sleep_until(next_expiry), if !self.correlator.is_empty() => {
-                    self.correlator.expire(Clock::system().now());
+            let mut batch = Vec::new();
+            let has_entries = !self.correlator.lock().is_empty();
+            tokio::select! {
+                count = notes.recv_many(&mut batch, MAX_BATCH) => match count {
+                    0 => return,
+                    _ => self.write_all(batch).await,
+                },
+                () = sleep_until(next_expiry), if has_entries => {
+                    self.correlator.lock().expire(Clock::system().now());
                     next_expiry = Instant::now() + EXPIRY_INTERVAL;
-                    continue;
                 }
-            };
-            let Some(note) = note else { return };
-            if let Some((key, note)) = self.correlator.admit(note) {
-                // Boxed, as most recorders are idle.
-                Box::pin(self.write(key, note)).await;
             }
         }
     }
 
-    async fn write(&mut self, key: SameKey, note: PendingEvent) {
-        if let Some(written) = self.correlator.written.get(&key).cloned()
+    /// Writes the events of each object in order, and those of different objects concurrently.
+    async fn write_all(&self, batch: Vec<PendingEvent>) {
+        let mut positions = HashMap::new();
+        let mut by_subject: Vec<Vec<(SameKey, PendingEvent)>> = Vec::new();
+        for note in batch {
+            if let Some((key, note)) = self.correlator.lock().admit(note) {
+                let position = *positions.entry(key.0.clone()).or_insert_with(|| {
+                    by_subject.push(Vec::new());
+                    by_subject.len() - 1
+                });
+                by_subject[position].push((key, note));
+            }
+        }
+        join_all(by_subject.into_iter().map(|notes| async move {
+            for (key, note) in notes {
+                self.write(key, note).await;
+            }
+        }))
+        .await;
+    }
+
+    async fn write(&self, key: SameKey, note: PendingEvent) {
+        let written = self.correlator.lock().written.get(&key).cloned();
+        if let Some(written) = written
             && let Some(counted) = self.count_up(written, &note).await
         {
-            self.correlator.written.insert(key, counted);
+            self.correlator.lock().written.insert(key, counted);
             return;
         }
         let event = render(&note, &self.source);
@@ -315,7 +344,7 @@ impl Writer {
                     count: 1,
                     last: note.at,
                 };
-                self.correlator.written.insert(key, written);
+                self.correlator.lock().written.insert(key, written);
             }
             Err(error) => {
                 tracing::debug!(reason = note.reason, %error, "cannot record an event");
@@ -422,17 +451,39 @@ mod tests {
     #[tokio::test]
     async fn the_repeats_of_a_spared_reason_are_counted_and_written_later() {
         let server = crate::testing::FakeServer::new();
-        let mut writer = Writer {
+        let writer = Writer {
             client: server.client(),
             source: EventSource::default(),
-            correlator: Correlator::default(),
+            correlator: Mutex::default(),
             spared_reasons: &["BackOff"],
         };
         for (seconds, expected) in [(0, 1), (12, 1), (1799, 1), (1800, 4), (1812, 4)] {
-            let (key, note) = writer.correlator.admit(note("a", seconds)).unwrap();
+            let (key, note) = writer.correlator.lock().admit(note("a", seconds)).unwrap();
             writer.write(key, note).await;
             assert_eq!(server.all::<Event>()[0].count, Some(expected));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_routine_events_drops_no_warning_and_repeats_are_counted() {
+        let server = crate::testing::FakeServer::new();
+        let recorder = Recorder::new(server.client(), "test", "");
+        for number in 0..2 * MAX_QUEUED {
+            let about = ObjectReference {
+                name: Some(format!("pod-{number}")),
+                ..note("", 0).about
+            };
+            recorder.record(about, false, "Scheduled", "");
+        }
+        for _ in 0..3 {
+            recorder.record(note("", 0).about, true, "BackOff", "");
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+
+        let mut events = server.all::<Event>();
+        assert_eq!(events.len(), MAX_QUEUED - RESERVED_FOR_WARNINGS + 1);
+        events.retain(|event| event.reason.as_deref() == Some("BackOff"));
+        assert_eq!(events[0].count, Some(3));
     }
 
     #[test]

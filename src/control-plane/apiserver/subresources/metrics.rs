@@ -6,15 +6,16 @@
 mod scraper;
 pub(super) mod text;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use sampan_api::quantity::Format;
 use sampan_api::resource::GroupVersionResource;
-use sampan_api::{Options, Quantity, ResourceDef, Status, Target, UserInfo, Verb, meta, time};
+use sampan_api::{Options, Quantity, ResourceDef, Status, Target, UserInfo, Verb, time};
 use sampan_client::{Body, List, Request};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::HandlerCall;
@@ -23,11 +24,32 @@ use crate::registry::hooks::Virtual;
 use crate::registry::server::ApiServer;
 use crate::request::{ApiRequest, Pipeline as _, Reply};
 use crate::streams::Relay;
-use scraper::{NodeScraper, Usage};
+use scraper::{NodeScraper, Rates, Usage};
 
 const GROUP: &str = "metrics.k8s.io";
 
 pub(super) struct ResourceMetrics(Arc<NodeScraper>);
+
+/// What the metrics need of a node or pod. The whole of 10,000 pods would take hundreds of MiB.
+#[derive(Deserialize)]
+struct Subject {
+    metadata: Metadata,
+    #[serde(default)]
+    spec: Placement,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    name: String,
+    namespace: Option<String>,
+    labels: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Placement {
+    node_name: String,
+}
 
 impl ResourceMetrics {
     pub(super) fn new(relay: Arc<Relay>) -> Self {
@@ -52,30 +74,33 @@ impl Virtual for ResourceMetrics {
             let is_of_pods = def.is_namespaced();
             let plain = HandlerCall::new(server, def, request)?.only(&[Verb::Get, Verb::List])?;
             let objects = subjects(&plain).await?;
-            let mut found = if is_of_pods {
-                of_pods(&looks, &objects).await
-            } else {
-                of_nodes(&looks, &objects).await
-            };
+            let nodes = Vec::from_iter(objects.iter().map(|object| match is_of_pods {
+                true => object.spec.node_name.as_str(),
+                false => object.metadata.name.as_str(),
+            }));
+            let rates = looks.of_all(&nodes).await;
             let api_version = plain.call.version.api_version();
-            for item in &mut found {
+            let mut found = objects.iter().zip(&nodes).filter_map(|(object, node)| {
+                let of_kind = if is_of_pods { of_pod } else { of_node };
+                let mut item = of_kind(object, rates.get(*node)?)?;
                 item["apiVersion"] = api_version.as_str().into();
-            }
+                Some(item)
+            });
 
             if plain.call.verb == Verb::List {
-                let items = found.iter().map(|item| Bytes::from(item.to_string()));
+                let items = found.map(|item| Bytes::from(item.to_string()));
                 return Ok(Reply::List {
                     warnings: Vec::new(),
                     kind: list_kind,
-                    api_version,
+                    api_version: api_version.clone(),
                     list: List {
                         items: items.map(Content::from).collect(),
                         ..List::default()
                     },
                 });
             }
-            match found.first() {
-                Some(item) => Ok(plain.reply(200, item)),
+            match found.next() {
+                Some(item) => Ok(plain.reply(200, &item)),
                 None => {
                     let plural = &plain.call.def.plural;
                     Err(Status::not_found(GROUP, plural, plain.call.name()))
@@ -86,7 +111,7 @@ impl Virtual for ResourceMetrics {
 }
 
 /// The nodes or pods that the request selects.
-async fn subjects(plain: &HandlerCall) -> Result<Vec<Value>, Status> {
+async fn subjects(plain: &HandlerCall) -> Result<Vec<Subject>, Status> {
     let call = &plain.call;
     let mut options = Options {
         label_selector: call.options.label_selector.clone(),
@@ -125,53 +150,36 @@ async fn subjects(plain: &HandlerCall) -> Result<Vec<Value>, Status> {
     }
 }
 
-fn name(object: &Value) -> &str {
-    meta::text(object, &["metadata", "name"])
+fn of_node(node: &Subject, rates: &Rates) -> Option<Value> {
+    let usage = rates.node?;
+    let mut item = document("NodeMetrics", node, &usage);
+    item["usage"] = amounts(&usage);
+    Some(item)
 }
 
-async fn of_nodes(looks: &NodeScraper, nodes: &[Value]) -> Vec<Value> {
-    let asked = nodes.iter().map(|node| looks.of(name(node)));
-    let answers = join_all(asked).await;
-    let figures = nodes.iter().zip(answers);
-    let figures = figures.filter_map(|(node, figures)| {
-        let usage = figures?.node?;
-        let mut item = document("NodeMetrics", node, &usage);
-        item["usage"] = amounts(&usage);
-        Some(item)
-    });
-    figures.collect()
-}
-
-/// The metrics of the pods whose containers have all been measured.
-async fn of_pods(looks: &NodeScraper, pods: &[Value]) -> Vec<Value> {
-    let node_of = |pod| meta::text(pod, &["spec", "nodeName"]);
-    let nodes: BTreeSet<&str> = pods.iter().map(node_of).collect();
-    let nodes = nodes.into_iter().filter(|node| !node.is_empty());
-    let asked = nodes.map(|node| async move { (node, looks.of(node).await) });
-    let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
-    let figures = pods.iter().filter_map(|pod| {
-        let figures = answers.get(node_of(pod))?.as_ref()?;
-        let key = (meta::text(pod, &["metadata", "namespace"]), name(pod));
-        let containers = figures.pods.get(&(key.0.to_owned(), key.1.to_owned()))?;
-        let (_, latest) = containers.iter().max_by_key(|(_, usage)| usage.at)?;
-        let mut item = document("PodMetrics", pod, latest);
-        let shown = containers.iter();
-        item["containers"] = shown
-            .map(|(name, usage)| json!({"name": name, "usage": amounts(usage)}))
-            .collect();
-        Some(item)
-    });
-    figures.collect()
+/// `None` unless all of its containers have been measured.
+fn of_pod(pod: &Subject, rates: &Rates) -> Option<Value> {
+    let key = (pod.metadata.namespace.clone()?, pod.metadata.name.clone());
+    let containers = rates.pods.get(&key)?;
+    let (_, latest) = containers.iter().max_by_key(|(_, usage)| usage.at)?;
+    let mut item = document("PodMetrics", pod, latest);
+    let shown = containers.iter();
+    item["containers"] = shown
+        .map(|(name, usage)| json!({"name": name, "usage": amounts(usage)}))
+        .collect();
+    Some(item)
 }
 
 /// A metrics object without its usage: the metadata, timestamp and window.
-fn document(kind: &str, of: &Value, usage: &Usage) -> Value {
+fn document(kind: &str, Subject { metadata: of, .. }: &Subject, usage: &Usage) -> Value {
     let at = time::format(usage.at);
-    let mut metadata = json!({"name": name(of), "creationTimestamp": at});
-    for key in ["namespace", "labels"] {
-        let value = meta::at(of, &["metadata", key]);
+    let mut metadata = json!({"name": of.name, "creationTimestamp": at});
+    for (key, value) in [
+        ("namespace", json!(of.namespace)),
+        ("labels", json!(of.labels)),
+    ] {
         if !value.is_null() {
-            metadata[key] = value.clone();
+            metadata[key] = value;
         }
     }
     json!({
@@ -190,6 +198,7 @@ fn amounts(usage: &Usage) -> Value {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
     use super::*;
@@ -203,7 +212,8 @@ mod tests {
             memory_bytes: 3 << 20,
         };
         assert_eq!(amounts(&usage), json!({"cpu": "1500001n", "memory": "3Mi"}));
-        let pod = json!({"metadata": {"name": "p", "namespace": "n", "labels": {"a": "b"}}});
+        let pod = r#"{"metadata": {"name": "p", "namespace": "n", "labels": {"a": "b"}}}"#;
+        let pod = serde_json::from_str(pod).unwrap();
         let shown = document("PodMetrics", &pod, &usage);
         assert_eq!(shown["window"], "15.25s");
         assert_eq!(shown["metadata"]["labels"]["a"], "b");

@@ -1,10 +1,12 @@
 //! Scrapes kubelets and caches each node's last sample, since a rate needs two samples of a counter.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use jiff::{SignedDuration, Timestamp};
+use sampan_api::Status;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -19,6 +21,8 @@ const OLD: Duration = Duration::from_secs(90);
 const WINDOW: Duration = Duration::from_secs(1);
 /// The scrape timeout. Nodes that do not respond are omitted.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// A node that keeps failing is logged again after this long.
+const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Resource usage at a point in time.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -59,8 +63,23 @@ impl NodeCacheEntry {
     }
 }
 
+/// When each failing node was logged.
+#[derive(Default)]
+struct LoggedNodes(HashMap<String, Instant>);
+
+impl LoggedNodes {
+    /// Keeps the failures, by node, that are to be logged now.
+    fn keep_new(&mut self, failures: &mut Vec<(&str, String)>) {
+        self.0.retain(|_, at| at.elapsed() < LOG_INTERVAL);
+        failures.retain(|(node, _)| !self.0.contains_key(*node));
+        let nodes = failures.iter().map(|(node, _)| (*node).to_owned());
+        self.0.extend(nodes.map(|node| (node, Instant::now())));
+    }
+}
+
 pub struct NodeScraper {
     relay: Arc<Relay>,
+    logged: parking_lot::Mutex<LoggedNodes>,
     /// Concurrent requests for a node share one scrape.
     nodes: parking_lot::Mutex<HashMap<String, Arc<Mutex<NodeCacheEntry>>>>,
 }
@@ -69,21 +88,39 @@ impl NodeScraper {
     pub fn new(relay: Arc<Relay>) -> Self {
         Self {
             relay,
+            logged: parking_lot::Mutex::default(),
             nodes: parking_lot::Mutex::default(),
         }
     }
 
-    /// The usage on a node; `None` if it cannot be scraped.
-    pub async fn of(&self, node: &str) -> Option<Arc<Rates>> {
-        let kept = {
-            let mut nodes = self.nodes.lock();
-            // Evict stale entries, such as those of deleted nodes.
-            nodes.retain(|_, kept| match kept.try_lock() {
-                Ok(kept) => kept.is_current(),
-                Err(_) => true,
-            });
-            Arc::clone(nodes.entry(node.to_owned()).or_default())
-        };
+    /// The usage on each of these nodes that can be scraped.
+    pub async fn of_all(&self, nodes: &[&str]) -> HashMap<String, Arc<Rates>> {
+        // Evict stale entries, such as those of deleted nodes.
+        self.nodes.lock().retain(|_, kept| match kept.try_lock() {
+            Ok(kept) => kept.is_current(),
+            Err(_) => true,
+        });
+        let mut nodes = BTreeSet::from_iter(nodes.iter().copied());
+        nodes.remove("");
+        let results = join_all(Vec::from_iter(nodes.iter().map(|node| self.of(node)))).await;
+
+        let (mut found, mut failures) = (HashMap::new(), Vec::new());
+        for (node, result) in nodes.into_iter().zip(results) {
+            match result {
+                Ok(rates) => drop(found.insert(node.to_owned(), rates)),
+                Err(status) => failures.push((node, status.to_string())),
+            }
+        }
+        self.logged.lock().keep_new(&mut failures);
+        if let [(node, status), others @ ..] = &failures[..] {
+            let other_nodes = others.len();
+            tracing::info!(node, %status, other_nodes, "failed to fetch resource metrics from a node");
+        }
+        found
+    }
+
+    async fn of(&self, node: &str) -> Result<Arc<Rates>, Status> {
+        let kept = Arc::clone(self.nodes.lock().entry(node.to_owned()).or_default());
         let mut kept = kept.lock().await;
         let age = kept.last.as_ref().map(|last| last.taken.elapsed());
         let metered_until = self.relay.metered_period_end(node);
@@ -91,7 +128,7 @@ impl NodeScraper {
         if (is_same_period || age.is_some_and(|age| age < FRESH))
             && let Some(rates) = &kept.rates
         {
-            return Some(Arc::clone(rates));
+            return Ok(Arc::clone(rates));
         }
         let is_current = kept.is_current();
         let before = match kept.last.take().filter(|_| is_current) {
@@ -109,23 +146,14 @@ impl NodeScraper {
             rates: Some(Arc::clone(&rates)),
             metered_until,
         };
-        Some(rates)
+        Ok(rates)
     }
 
-    async fn scrape(&self, node: &str) -> Option<NodeScrape> {
+    async fn scrape(&self, node: &str) -> Result<NodeScrape, Status> {
         let asked = self.relay.kubelet_get(node, "/metrics/resource");
-        let answer = match tokio::time::timeout(TIMEOUT, asked).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(status)) => {
-                tracing::info!(node, %status, "failed to fetch resource metrics from a node");
-                return None;
-            }
-            Err(_) => {
-                tracing::info!(node, "timed out fetching resource metrics from a node");
-                return None;
-            }
-        };
-        Some(NodeScrape {
+        let answer = tokio::time::timeout(TIMEOUT, asked).await;
+        let answer = answer.map_err(Status::internal)??;
+        Ok(NodeScrape {
             taken: Instant::now(),
             sample: parse(&String::from_utf8_lossy(&answer)),
         })
@@ -179,6 +207,17 @@ fn usage(before: Option<&Counters>, now: &Counters) -> Option<Usage> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failing_node_is_logged_once_an_hour() {
+        let mut logged = LoggedNodes::default();
+        for (minutes, failing, expected) in [(0, "a", "a"), (1, "a b", "b"), (59, "a b", "a")] {
+            tokio::time::advance(Duration::from_secs(60 * minutes)).await;
+            let mut failures = Vec::from_iter(failing.split(' ').map(|node| (node, String::new())));
+            logged.keep_new(&mut failures);
+            assert_eq!(failures, [(expected, String::new())]);
+        }
+    }
 
     fn line(container: &str, used: f64, at: i64) -> String {
         let labels = format!("{{container=\"{container}\",namespace=\"n\",pod=\"p\"}}");

@@ -30,9 +30,16 @@ pub(crate) async fn run(client: &Client, source: &Source) {
     let mut last_pods = None;
     let mut next_round = Instant::now();
     let mut has_failed = false;
+    let mut has_named_limit = false;
     loop {
         sleep(POLL).await;
-        let Some(pods) = hash_of_pods(client).await else {
+        let pods = hash_of_pods(client).await;
+        if matches!(pods, Ok(None)) && !std::mem::replace(&mut has_named_limit, true) {
+            tracing::warn!(
+                "web ports are not checked while the cluster has more than {MAX_PODS} Pods"
+            );
+        }
+        let Ok(Some(pods)) = pods else {
             sleep(INTERVAL).await;
             continue;
         };
@@ -51,14 +58,15 @@ pub(crate) async fn run(client: &Client, source: &Source) {
     }
 }
 
-/// Changes with any Pod, and decodes none. `None` if there are too many, or they cannot be read.
-async fn hash_of_pods(client: &Client) -> Option<u64> {
+/// Changes with any Pod, and decodes none. `None` if there are too many.
+async fn hash_of_pods(client: &Client) -> Result<Option<u64>, Error> {
     let target = target_of::<Pod>(None, None);
-    let pods = client.list_raw(&target, &ListParams::default()).await;
-    let pods = pods.ok().filter(|pods| pods.items.len() <= MAX_PODS)?;
-    let mut hasher = DefaultHasher::new();
-    pods.items.hash(&mut hasher);
-    Some(hasher.finish())
+    let pods = client.list_raw(&target, &ListParams::default()).await?;
+    Ok((pods.items.len() <= MAX_PODS).then(|| {
+        let mut hasher = DefaultHasher::new();
+        pods.items.hash(&mut hasher);
+        hasher.finish()
+    }))
 }
 
 /// Sends the requests that are due, and stores the record if it has changed.

@@ -22,6 +22,14 @@ pub fn available_bytes() -> Option<u64> {
     limited("MemAvailable")
 }
 
+/// How much this process can grow without swapping or passing the limit of a cgroup, if that is known.
+pub fn headroom_bytes() -> Option<u64> {
+    let own = field_of("/proc/self/status", "RssAnon").unwrap_or_default();
+    let below_limit = cgroup_limit().map(|limit| limit.saturating_sub(own));
+    let machine = field_of("/proc/meminfo", "MemAvailable");
+    below_limit.into_iter().chain(machine).min()
+}
+
 fn go_environment_for(
     total_bytes: Option<u64>,
     inherited: impl Fn(&str) -> Option<String>,
@@ -37,15 +45,25 @@ fn go_environment_for(
 
 /// A field of `/proc/meminfo`, or the lowest limit of this process's cgroups if that is less, as in a container.
 fn limited(field: &str) -> Option<u64> {
-    let read = |path: &Path| disk::read_text(path).ok().flatten();
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| meminfo_bytes(&text, field));
+    let machine = field_of("/proc/meminfo", field);
+    cgroup_limit().into_iter().chain(machine).min()
+}
 
+fn read(path: &Path) -> Option<String> {
+    disk::read_text(path).ok().flatten()
+}
+
+fn field_of(file: &str, field: &str) -> Option<u64> {
+    meminfo_bytes(&read(Path::new(file))?, field)
+}
+
+fn cgroup_limit() -> Option<u64> {
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let files = limit_files(&cgroups);
     let limits = files
         .iter()
         .filter_map(|file| read(file)?.trim().parse().ok());
-    limits.chain(machine).min()
+    limits.min()
 }
 
 fn meminfo_bytes(meminfo: &str, field: &str) -> Option<u64> {

@@ -262,6 +262,9 @@ pub enum Failure {
     /// The diagnosis went on without the response. Unlike a timeout, this is no evidence: a slow machine needs longer.
     #[error("no response within {0:?}")]
     Abandoned(Duration),
+    /// Only inside a server.
+    #[error("too large for this server's free memory")]
+    TooLarge,
 }
 
 impl Failure {
@@ -273,7 +276,7 @@ impl Failure {
     pub fn code(&self) -> Option<u16> {
         match self {
             Self::Status(code, _) => Some(*code),
-            Self::Unreachable(_) | Self::Timeout(_) | Self::Abandoned(_) => None,
+            Self::Unreachable(_) | Self::Timeout(_) | Self::Abandoned(_) | Self::TooLarge => None,
         }
     }
 }

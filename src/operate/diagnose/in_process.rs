@@ -24,6 +24,10 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a list is reused while no object changes. Time alone ends a grace period, or makes a backup overdue.
 const CALM_TTL: Duration = Duration::from_secs(300);
 const UNSETTLED_TTL: Duration = Duration::from_secs(30);
+/// A list is decoded only if this many times its JSON is free: a decoded object takes about half of that.
+const MEMORY_FACTOR: u64 = 12;
+/// Any server has this much to spare.
+const ALWAYS_FREE_BYTES: u64 = 16 << 20;
 
 /// Responds to [`Query::Readyz`], [`Query::ReadyzCheck`] and [`Query::Members`], which need no quorum.
 pub type ServerRoutes = Arc<dyn Fn(Query) -> BoxFuture<'static, Fact> + Send + Sync>;
@@ -83,6 +87,8 @@ impl InProcess {
             Response::Parsed(value) => return Ok(value),
             Response::Objects(kind, list) => (kind, list),
         };
+        let json_bytes = list.items.iter().map(|item| item.len() as u64).sum();
+        require_memory(json_bytes, sampan_host::memory::headroom_bytes)?;
         let items = list.items.iter().map(|item| decode(kind, item));
         let mut items = without_blocking_others(items.len(), || {
             items.collect::<Result<Vec<Value>, Failure>>()
@@ -177,6 +183,15 @@ impl InProcess {
     }
 }
 
+/// A check of the cluster must not get its server OOM-killed.
+fn require_memory(json_bytes: u64, headroom: impl Fn() -> Option<u64>) -> Result<(), Failure> {
+    let needed = json_bytes.saturating_mul(MEMORY_FACTOR);
+    match needed > ALWAYS_FREE_BYTES && headroom().is_some_and(|free| free < needed) {
+        true => Err(Failure::TooLarge),
+        false => Ok(()),
+    }
+}
+
 /// Leaves out what changes in a healthy cluster: the renewal of a Lease, and the lag of a member.
 fn digest(query: &Query, response: &Result<Response, Failure>) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -220,6 +235,24 @@ impl From<Error> for Failure {
         match error {
             Error::Api(status) => Self::Status(status.code, status.message),
             Error::Unreachable(why) | Error::Malformed(why) => Self::Unreachable(why),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_list_that_is_known_not_to_fit_is_refused() {
+        for (json_mib, free_mib, fits) in [
+            (1, Some(0), true),
+            (30, Some(100), false),
+            (30, Some(1000), true),
+            (30, None::<u64>, true),
+        ] {
+            let result = require_memory(json_mib << 20, || free_mib.map(|mib| mib << 20));
+            assert_eq!(result.is_ok(), fits, "{json_mib} MiB in {free_mib:?}");
         }
     }
 }

@@ -99,7 +99,9 @@ impl Answer {
                 return status.map_or(Self::Unknown, Self::Status);
             }
             Err(Failure::Timeout(_)) => return Self::Silent,
-            Err(Failure::Unreachable(_) | Failure::Abandoned(_)) => return Self::Unknown,
+            Err(Failure::Unreachable(_) | Failure::Abandoned(_) | Failure::TooLarge) => {
+                return Self::Unknown;
+            }
             Err(Failure::Status(code, text)) => (*code, text),
         };
         match ProxyFailure::parse(text) {

@@ -108,6 +108,11 @@ pub(crate) fn unreadable(reader: &Reader<'_>, query: &Query, failure: &Failure) 
             format!("The API server at {server} does not respond"),
             STATUS,
         ),
+        Failure::TooLarge => api(
+            "Cannot tell: the server has too little free memory to check a cluster of this size"
+                .to_owned(),
+            "sampan why",
+        ),
         Failure::Status(..) => api(
             format!("Cannot tell: the API server fails to serve {query}"),
             STATUS,

@@ -10,7 +10,7 @@ use sampan_client::{HttpsTransport, ListParams};
 use sampan_dashboard::links;
 use sampan_diagnose::apps::{App as WorkloadState, AppState};
 use sampan_diagnose::{Kind, Source};
-use sampan_types::app::App;
+use sampan_types::app::{App, workload_of};
 use sampan_updates::WaitingUpdate;
 use sampan_util::text::one_line;
 use sampan_volumes_backup_commands::{Admin, AppContents};
@@ -44,11 +44,37 @@ struct Facts {
     /// `None` if they cannot be read.
     states: Option<Vec<WorkloadState>>,
     volumes: Vec<(Volume, Frequency)>,
-    pods: Vec<Value>,
+    /// By namespace and workload.
+    pods: Index,
     services: Vec<Value>,
     routes: Vec<Value>,
-    pod_metrics: Vec<Value>,
+    /// By namespace and name.
+    pod_metrics: Index,
     updates: BTreeMap<App, WaitingUpdate>,
+}
+
+/// Objects by their namespace and a key, so that no row reads those of all other apps.
+#[derive(Default)]
+struct Index(BTreeMap<(String, String), Vec<Value>>);
+
+impl Index {
+    fn new(objects: Vec<Value>, key_of: fn(&Value) -> String) -> Self {
+        let mut index = Self::default();
+        for object in objects {
+            let key = (object.namespace().to_owned(), key_of(&object));
+            index.0.entry(key).or_default().push(object);
+        }
+        index
+    }
+
+    fn by_name(objects: Vec<Value>) -> Self {
+        Self::new(objects, |object| object.name().to_owned())
+    }
+
+    fn get(&self, namespace: &str, key: &str) -> &[Value] {
+        let found = self.0.get(&(namespace.to_owned(), key.to_owned()));
+        found.map_or(&[], Vec::as_slice)
+    }
 }
 
 /// One app.
@@ -94,10 +120,10 @@ pub(super) async fn rows<'a>(
         updates,
         states: problems.is_complete.then_some(problems.apps),
         volumes: admin.cluster.volumes().await?,
-        pods: list("Pod").await?,
+        pods: Index::new(list("Pod").await?, workload_of),
         services: list("Service").await?,
         routes,
-        pod_metrics: pod_metrics.unwrap_or_default(),
+        pod_metrics: Index::by_name(pod_metrics.unwrap_or_default()),
     };
     Ok(apps
         .iter()
@@ -129,7 +155,9 @@ async fn pod_metrics(transport: &HttpsTransport, namespace: &str) -> Option<Vec<
 
 impl<'a> Row<'a> {
     fn new(contents: &'a AppContents, facts: &Facts) -> Self {
-        let pods = Vec::from_iter(facts.pods.iter().filter(|pod| contents.has_pod(pod)));
+        let pods_of = |workload: &String| facts.pods.get(&contents.app.namespace, workload);
+        let mut pods = Vec::from_iter(contents.workloads.iter().flat_map(pods_of));
+        pods.sort_by_key(|pod| pod.name());
         let volumes = Vec::from_iter(
             contents
                 .claim_keys()
@@ -253,12 +281,17 @@ fn state(contents: &AppContents, all: &[WorkloadState]) -> String {
 
 /// Host names, then the ports of load balancers, then those on nodes.
 fn addresses(pods: &[&Value], facts: &Facts) -> Vec<String> {
+    let mut labels = Vec::from_iter(
+        pods.iter()
+            .map(|pod| (pod.namespace(), pod.at("metadata.labels"))),
+    );
+    // Replicas have the same.
+    labels.dedup();
     let services = Vec::from_iter(facts.services.iter().filter(|service| {
         let selector = service.at("spec.selector");
         selector.as_object().is_some_and(|all| !all.is_empty())
-            && pods.iter().any(|pod| {
-                pod.namespace() == service.namespace()
-                    && has_labels(selector, pod.at("metadata.labels"))
+            && labels.iter().any(|(namespace, labels)| {
+                has_labels(selector, labels) && *namespace == service.namespace()
             })
     }));
     let links = facts
@@ -315,11 +348,10 @@ fn addresses(pods: &[&Value], facts: &Facts) -> Vec<String> {
 }
 
 /// The working set of all containers; `None` if none was measured.
-fn memory(pods: &[&Value], pod_metrics: &[Value]) -> Option<u64> {
-    let own = pod_metrics.iter().filter(|sample| {
-        pods.iter()
-            .any(|pod| pod.name() == sample.name() && pod.namespace() == sample.namespace())
-    });
+fn memory(pods: &[&Value], pod_metrics: &Index) -> Option<u64> {
+    let own = pods
+        .iter()
+        .flat_map(|pod| pod_metrics.get(pod.namespace(), pod.name()));
     let containers = own.flat_map(|sample| sample.list("containers"));
     let amounts =
         containers.filter_map(|container| container.text("usage.memory").parse::<Quantity>().ok());
@@ -479,6 +511,7 @@ mod tests {
         );
 
         let sample = |namespace: &str| json!({"metadata": {"namespace": namespace, "name": "web"}, "containers": [{"usage": {"memory": "2Ki"}}]});
-        assert_eq!(memory(&[&pod], &[sample("a"), sample("b")]), Some(2048));
+        let samples = Index::by_name(vec![sample("a"), sample("b")]);
+        assert_eq!(memory(&[&pod], &samples), Some(2048));
     }
 }

@@ -61,7 +61,7 @@ impl Cluster {
         taints: &BTreeMap<String, &'static str>,
     ) -> Result<Vec<MovablePod>, Error> {
         let mut found = Vec::new();
-        for pod in self.pods.list(None) {
+        for pod in self.pods.iter(None) {
             if let Some(taint) = taints.get(node_of(&pod))
                 && plan::is_stateless_replica(&pod)
                 && self.owners_allow(&pod, taint).await?
@@ -151,7 +151,7 @@ impl Cluster {
         Ok(replacement::snapshot(
             &namespaces,
             &self.nodes.list(None),
-            self.pods.list(None).iter().map(Arc::as_ref),
+            self.pods.iter(None),
         ))
     }
 

@@ -28,6 +28,9 @@ use crate::plan::{self, MovablePod, NodeImages, Placement, RequiredImage};
 const SETTLE: Duration = Duration::from_secs(10);
 /// Nothing reports that a node has removed an image.
 const RECHECK: Duration = Duration::from_secs(120);
+/// A round tries every Pod on every node, and holds all Pods decoded.
+const MAX_NODES: usize = 100;
+const MAX_PODS: usize = 2000;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(3600));
 
@@ -122,7 +125,17 @@ pub(crate) async fn run(cluster: &Cluster) {
 
     let mut attempts = Attempts::new();
     let mut remote = RemoteInventories::default();
+    let mut has_named_limit = false;
     loop {
+        if is_too_large(cluster) {
+            if !std::mem::replace(&mut has_named_limit, true) {
+                tracing::warn!(
+                    "no images are kept on standby while the cluster has more than {MAX_NODES} nodes or {MAX_PODS} Pods"
+                );
+            }
+            sleep(RECHECK).await;
+            continue;
+        }
         if live_nodes(cluster).len() < 2 {
             node_changed.notified().await;
             // Counting decodes every Node, so joins that come together share one count.
@@ -130,6 +143,9 @@ pub(crate) async fn run(cluster: &Cluster) {
             continue;
         }
         sleep(SETTLE).await;
+        if is_too_large(cluster) {
+            continue;
+        }
         match round(cluster, taint, &mut attempts, &mut remote).await {
             Ok(true) => continue,
             Ok(false) => {}
@@ -140,6 +156,10 @@ pub(crate) async fn run(cluster: &Cluster) {
             .filter_map(|(_, at)| at.checked_duration_since(Instant::now()));
         _ = timeout(retries.fold(RECHECK, Duration::min), changed.notified()).await;
     }
+}
+
+fn is_too_large(cluster: &Cluster) -> bool {
+    cluster.nodes.count() > MAX_NODES || cluster.pods.count() > MAX_PODS
 }
 
 /// A Pod whose readiness flaps needs no new standby.

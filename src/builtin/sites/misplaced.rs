@@ -88,8 +88,7 @@ async fn round(cluster: &Cluster) -> Result<(), Error> {
                 nodes::is_ready(&node) && (site::is_remote(&node) || is_marked(pod))
             })
     };
-    let mut pods = cluster.pods.list(None);
-    pods.retain(is_candidate);
+    let mut pods = Vec::from_iter(cluster.pods.iter(None).filter(is_candidate));
     if pods.is_empty() {
         return Ok(());
     }
@@ -99,7 +98,7 @@ async fn round(cluster: &Cluster) -> Result<(), Error> {
     let mut snapshot = replacement::snapshot(
         &namespaces,
         &cluster.nodes.list(None),
-        cluster.pods.list(None).iter().map(Arc::as_ref),
+        cluster.pods.iter(None),
     );
     for pod in pods {
         add_volumes(&cluster.client, &pod, &mut snapshot).await?;

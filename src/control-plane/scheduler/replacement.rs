@@ -1,5 +1,6 @@
 //! What a controller needs to ask where a Pod's replacement would run.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Namespace, Node, Pod, Volume};
@@ -13,10 +14,10 @@ use crate::profile::Profile;
 use crate::snapshot::Snapshot;
 
 /// The cluster without its volumes and devices.
-pub fn snapshot<'a>(
+pub fn snapshot(
     namespaces: &[Namespace],
     nodes: &[Arc<Node>],
-    pods: impl Iterator<Item = &'a Pod>,
+    pods: impl Iterator<Item = impl Deref<Target = Pod>>,
 ) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for Namespace { metadata, .. } in namespaces {
@@ -29,7 +30,7 @@ pub fn snapshot<'a>(
         snapshot.set_node(node);
     }
     for pod in pods.filter(|pod| !pod::is_terminal_phase(pod::phase(pod))) {
-        snapshot.set_pod(Arc::new(PodInfo::new(pod)));
+        snapshot.set_pod(Arc::new(PodInfo::new(&pod)));
     }
     snapshot
 }

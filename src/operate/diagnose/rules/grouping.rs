@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::url::ROUTE_KINDS;
 use super::{apps, certificates, host_data, node, pod, routes, scheduling, service};
+use crate::index::IndexKey;
 use crate::json::{Json, selects};
 use crate::kind::{Kind, Subject, WORKLOADS, check_name};
 use crate::problems::{DISK_CHECK, MOUNTS_CHECK, Problem, ProblemList, Severity, check_key};
@@ -156,8 +157,12 @@ impl<'a> Grouping<'_, 'a> {
     /// From the lists that the overview has read.
     pub(super) fn object(&self, subject: &Subject) -> Option<&'a Value> {
         let scope = subject.kind.scope(self.namespace);
-        let mut all = self.reader.list_detail(subject.kind, scope).iter();
-        all.find(|one| one.name() == subject.name && one.namespace() == subject.namespace)
+        let all = self.reader.list_detail(subject.kind, scope);
+        let indexes = &self.reader.facts.indexes;
+        let named = indexes.find(all, IndexKey::Name, &[&subject.name]);
+        named
+            .into_iter()
+            .find(|one| one.namespace() == subject.namespace)
     }
 
     /// The app that has made a Pod or a Job, or else the subject itself.

@@ -331,10 +331,19 @@ pub(super) fn component_down(
 
 /// For components that serve clients on every node. Those of another site serve only that site.
 pub(super) fn component_down_anywhere(reader: &Reader<'_>, components: &[&str]) -> Outcome {
+    /// An overview diagnoses every node by itself, so each of its Services need not read all their metrics again.
+    const MAX_IN_OVERVIEW: usize = 20;
+
+    let max = if reader.has_target() {
+        usize::MAX
+    } else {
+        MAX_IN_OVERVIEW
+    };
     let nodes = reader.list(Kind::Node, "")?.iter();
     super::requests::first_finding(
         nodes
             .filter(|node| node.is_ready() && is_near(reader, node))
+            .take(max)
             .map(|node| component_down(reader, node, |name| components.contains(&name))),
     )
 }

@@ -104,6 +104,9 @@ pub async fn run(
         while let Some(message) = messages.try_take() {
             scheduler.take_in(message);
         }
+        for new in scheduler.pods.iter(None) {
+            scheduler.take_in(Message::Pod(Change::Applied { old: None, new }));
+        }
         scheduler.recall_home(&client).await;
     };
     tokio::select! {
@@ -148,7 +151,12 @@ async fn sleep_until(deadline: Option<Instant>) {
 fn subscribe(informers: &Informers, messages: &Arc<Messages>) {
     forward(informers, messages, Message::Namespace);
     forward(informers, messages, Message::Node);
-    forward(informers, messages, Message::Pod);
+    // The first list is read from the cache: its messages would hold all Pods decoded at once.
+    let of_pods = messages.clone();
+    informers.lister::<Pod>().on_later_change(move |change| {
+        let uid = change.object().metadata.uid.clone().unwrap_or_default();
+        of_pods.put(("Pod", uid), Message::Pod(change.clone()));
+    });
     forward(informers, messages, Message::Service);
     forward(informers, messages, Message::Budget);
     forward(informers, messages, Message::Claim);
@@ -219,7 +227,7 @@ impl Scheduler {
             }
         }
 
-        for pod in self.pods.list(None) {
+        for pod in self.pods.iter(None) {
             let name = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
             if let Some(node) = name.and_then(|name| self.snapshot.node(name))
                 && let Some(workload) = WorkloadId::of_pod(&pod.metadata)

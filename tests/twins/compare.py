@@ -2,8 +2,9 @@
 import re
 from dataclasses import dataclass
 
-from kept import is_kept
+from kept import is_kept, parting
 from scenario import Scenario, Trace
+from situations import Situation
 
 MAX_PRINTED_LINES = 24
 
@@ -14,6 +15,8 @@ class Failure:
     # The steps up to the first difference.
     scenario: Scenario
     lines: tuple[str, ...]
+    # The entry of kept.py that ended the comparison here.
+    parting: str | None
 
     def signature(self) -> frozenset[str]:
         """The kinds and fields that differ, without names and values."""
@@ -31,7 +34,9 @@ def first_difference(seed: int, scenario: Scenario, theirs: Trace, ours: Trace) 
     for index in sorted(theirs):
         lines = [f"upstream {fact}" for fact in (theirs[index] - ours[index]).elements()]
         lines += [f"Sampan   {fact}" for fact in (ours[index] - theirs[index]).elements()]
-        lines = sorted((line for line in lines if not is_kept(line)), key=lambda line: line.split(maxsplit=1)[1])
+        situation = Situation(scenario[:index + 1], theirs[index], ours[index])
+        lines = [line for line in lines if not is_kept(line, situation)]
         if lines:
-            return Failure(seed, scenario[:index + 1], tuple(lines))
+            lines.sort(key=lambda line: line.split(maxsplit=1)[1])
+            return Failure(seed, situation.steps, tuple(lines), parting(situation))
     return None

@@ -3,6 +3,10 @@
 A fault is mended, and never listed here. The reference names each deliberate difference.
 """
 import re
+from collections.abc import Callable
+
+import situations
+from situations import Situation
 
 DELIBERATE = {
     "No kubelet of ours reads this annotation":
@@ -35,6 +39,40 @@ NEWER = {
         r"upstream Job/\S+ suspended: status.startTime=",
 }
 
+# Where upstream's outcome depends on timing. The pattern holds only for the subjects that the function returns.
+RACES: dict[str, tuple[str, Callable[[Situation], set[str]]]] = {
+    "A StatefulSet that is being deleted may or may not notice that its current revision is gone":
+        (r"status.current(Revision|Replicas)=", situations.sets_losing_revisions),
+    "Its status stops wherever it is once a revision is orphaned, or cannot be restored":
+        (r"status\.", situations.sets_with_frozen_status),
+    "A Namespace reports a failure once a Pod has outlasted its grace period":
+        (r"status.conditions.NamespaceDeletionContentFailure=", situations.namespaces_awaiting_pods),
+}
 
-def is_kept(line: str) -> bool:
-    return any(re.match(pattern, " ".join(line.split())) for pattern in (DELIBERATE | NEWER).values())
+# Deliberate or newer differences after which the sides go separate ways, so that the scenario ends there.
+PARTINGS: dict[str, Callable[[Situation], bool]] = {
+    "A StatefulSet deletes a finished Pod that it no longer needs, even if a lower one is unhealthy":
+        situations.has_finished_surplus_pod,
+    "A StatefulSet that is being deleted gets no new revision":
+        situations.has_edited_deleting_set,
+    "Which Pods a parallel StatefulSet still creates when the name of one is taken":
+        situations.has_taken_name,
+    "A StatefulSet's retention policy also reaches the claims of a Pod that is not ready":
+        situations.has_other_owner_for_unready_pod,
+    "Newer: maxUnavailable holds a parallel StatefulSet's rollout up while any Pod is down":
+        situations.rolls_beside_unready_pod,
+    "The Pods of a silent node become unready even if it was not ready before":
+        situations.has_silenced_unready_node,
+}
+
+
+def is_kept(line: str, situation: Situation) -> bool:
+    line = " ".join(line.split())
+    subject, _, fact = line.partition(" ")[2].partition(": ")
+    return (any(re.match(pattern, line) for pattern in (DELIBERATE | NEWER).values())
+            or any(re.match(pattern, fact) and subject in subjects(situation) for pattern, subjects in RACES.values()))
+
+
+def parting(situation: Situation) -> str | None:
+    """The reason for which the sides have parted, if it is a kept one."""
+    return next((reason for reason, applies in PARTINGS.items() if applies(situation)), None)

@@ -155,7 +155,7 @@ class Kubelets:
             self.enqueue(pod)
 
     def send_heartbeats(self) -> None:
-        """Never returns."""
+        """Returns only when the process ends."""
         def renew(name: str) -> None:
             renewal = {"spec": {"renewTime": timestamp(fraction=".%f")}}
             self.client.request("PATCH", url("Lease", "kube-node-lease", name), renewal)
@@ -163,7 +163,12 @@ class Kubelets:
         pool = ThreadPoolExecutor(HEARTBEAT_THREADS)
         while True:
             began = time.monotonic()
-            list(pool.map(renew, list(self.alive)))
+            try:
+                renewals = pool.map(renew, list(self.alive))
+            except RuntimeError:
+                # The interpreter shuts pools down before it stops daemon threads.
+                return
+            list(renewals)
             time.sleep(max(0, began + HEARTBEAT_SECONDS - time.monotonic()))
 
 

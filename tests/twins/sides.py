@@ -26,6 +26,8 @@ class Twin:
     batch_size: int
     # Only scenarios with the same key share a machine.
     batch_key: Callable[[Scenario], bool] = lambda _: False
+    # How many more times upstream runs a scenario that has differed.
+    upstream_repeats: int = 1
 
 
 def run_side(twin: Twin, side: type[System], scenarios: list[Scenario], slowness: float, results: Connection) -> None:
@@ -43,14 +45,14 @@ def run_side(twin: Twin, side: type[System], scenarios: list[Scenario], slowness
             machine.discard()
 
 
-def run_both(twin: Twin, scenarios: list[Scenario], slowness: float) -> list[tuple[Trace, Trace]]:
-    """Upstream's trace and Sampan's, for each scenario."""
+def run_both(twin: Twin, scenarios: list[Scenario], slowness: float, copies: int) -> list[tuple[list[Trace], Trace]]:
+    """For each scenario, the traces of its copies on upstream, and Sampan's trace."""
     began = time.monotonic()
     running = []
-    for side in twin.upstream, twin.sampan:
+    for side, batch in (twin.upstream, scenarios * copies), (twin.sampan, scenarios):
         receiver, sender = multiprocessing.Pipe(duplex=False)
         process = multiprocessing.get_context("fork").Process(
-            target=run_side, args=(twin, side, scenarios, slowness, sender))
+            target=run_side, args=(twin, side, batch, slowness, sender))
         process.start()
         sender.close()
         running.append((process, receiver))
@@ -67,4 +69,4 @@ def run_both(twin: Twin, scenarios: list[Scenario], slowness: float) -> list[tup
 
     print(f"ran {len(scenarios)} scenarios in {time.monotonic() - began:.0f} s; "
           f"CPU-seconds: upstream {their_cpu:.0f}, Sampan {our_cpu:.0f}", flush=True)
-    return list(zip(theirs, ours))
+    return [(theirs[index::len(scenarios)], trace) for index, trace in enumerate(ours)]

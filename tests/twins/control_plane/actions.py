@@ -4,7 +4,7 @@ from datetime import datetime, timedelta, timezone
 from client import Client, Json, Response, api_version, url, url_of
 from control_plane.mirror import Mirror
 from control_plane.objects import CRON_DAYS, FINALIZER, NODES, TAINT, ZONE
-from control_plane.observe import RESYNC, Observer, own_facts
+from control_plane.observe import POD_NAME_LABEL, RESYNC, Observer, own_facts
 from kubelets import Kubelets, has_ended
 from scenario import NAMESPACE, Step
 
@@ -122,7 +122,8 @@ class Actor:
         pods = self.pods_on(node)
         barrier = {"metadata": {"finalizers": [BARRIER]}}
         for pod in pods:
-            if is_of(pod, "StatefulSet"):
+            # A Pod that its StatefulSet has released still holds the name of its replacement.
+            if POD_NAME_LABEL in pod["metadata"]["labels"]:
                 self.client.request("PATCH", url_of("Pod", pod), barrier, "strategic-merge")
             elif is_of(pod, "Job"):
                 siblings = [other for other in pods if owners(other) == owners(pod)]

@@ -80,10 +80,12 @@ def stateful_set(rng: Random, name: str, pod: Json) -> Json:
 
 
 def daemon_set(rng: Random, name: str, pod: Json) -> Json:
-    # With a smaller budget, chance would pick the node on which a broken rollout stops.
+    # With a smaller budget, chance would pick the node on which a broken rollout stops. A percentage is
+    # smaller once one of two nodes is tainted.
+    every_node = "100%" if HOSTNAME in pod["spec"]["nodeSelector"] else len(NODES)
     strategy = rng.choice([
         {"type": "OnDelete"},
-        {"rollingUpdate": {"maxUnavailable": "100%"}},
+        {"rollingUpdate": {"maxUnavailable": every_node}},
         {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 2}},
     ])
     options = some(rng, 0.3, revisionHistoryLimit=rng.randint(0, 1))

@@ -14,6 +14,7 @@ from scenario import NAMESPACE, Facts
 
 # The annotation by which the twin wakes a controller.
 RESYNC = "twins.test/resync"
+POD_NAME_LABEL = "statefulset.kubernetes.io/pod-name"
 FREE_FIELDS = {
     "uid", "resourceVersion", "message", "apiVersion", "podIP", "podIPs", "clusterIPs", "podCIDR", "podCIDRs",
     "lastProbeTime", "lastTransitionTime", "lastUpdateTime", "lastHeartbeatTime", "lastPhaseTransitionTime",
@@ -109,7 +110,7 @@ class Observer:
             state = " suspended" if item.get("spec", {}).get("suspend") else ""
             return self.anonymous(f"{item['kind']}/{metadata['name']}{state}")
 
-        has_own_name = "statefulset.kubernetes.io/pod-name" in metadata["labels"] or "generateName" not in metadata
+        has_own_name = POD_NAME_LABEL in metadata["labels"] or "generateName" not in metadata
         words = [metadata["name"] if has_own_name else metadata["generateName"] + "*", version_of(item),
                  item["spec"].get("nodeName", "unscheduled"), item["status"]["phase"]]
         if metadata["uid"] in self.ready_since:

@@ -99,8 +99,8 @@ def stale_kinds(steps: list[Step], is_upstream: bool) -> set[str]:
     """The kinds that these steps may leave stale until the next change."""
     # On neither side does a budget watch the owners of its Pods.
     kinds = {"PodDisruptionBudget" for step in steps if step.verb == "scale"}
-    if is_upstream and any(step.kind == "Node" or step.verb == "relabel" for step in steps):
-        # A StatefulSet waits with a growing back-off for the name of a Pod that it has released.
+    if is_upstream and any(step.kind == "Node" or step.verb in ("relabel", "release") for step in steps):
+        # A StatefulSet waits with a growing back-off for the name of a Pod that is not its own.
         kinds |= {"DaemonSet", "PodDisruptionBudget", "StatefulSet"}
     # Upstream misses the end of a Pod that was not ready.
     if is_upstream and any(step.verb == "end" for step in steps):

@@ -1,0 +1,107 @@
+"""The conditions under which some entries of kept.py hold."""
+import re
+from dataclasses import dataclass
+
+from scenario import Facts, Scenario
+
+
+@dataclass(frozen=True)
+class Situation:
+    """The steps so far, and each side's facts after them."""
+
+    steps: Scenario
+    theirs: Facts
+    ours: Facts
+
+    def has_deleted(self, kind: str | None = None, policy: str | None = None) -> bool:
+        deletions = (step for step in self.steps if step.verb == "delete" and kind in (None, step.kind))
+        return any(policy in (None, step.arguments.get("propagationPolicy")) for step in deletions)
+
+
+def find(facts: Facts, pattern: str) -> set[str]:
+    """What the pattern's first group matches, in any of the facts."""
+    return {match[1] for fact in facts if (match := re.match(pattern, fact))}
+
+
+def number(facts: Facts, subject: str, path: str) -> int:
+    return sum(map(int, find(facts, rf"{subject}: {path}=(\d+)$")))
+
+
+def deleting(situation: Situation, kind: str) -> set[str]:
+    return find(situation.theirs & situation.ours, rf"({kind}/[^:]+): metadata.deletionTimestamp=")
+
+
+def parallel_sets(situation: Situation) -> set[str]:
+    """The names of those that are not being deleted."""
+    names = find(situation.theirs, r"StatefulSet/(\w+): spec.podManagementPolicy=Parallel")
+    return {name for name in names if f"StatefulSet/{name}" not in deleting(situation, "StatefulSet")}
+
+
+def unready_pods(facts: Facts, set_pattern: str) -> set[str]:
+    """The names of a StatefulSet's Pods that are not ready, or are terminating."""
+    return find(facts, rf"Pod/({set_pattern}-\d+) [^:]+ (Pending|Running|Failed|Succeeded|terminating): kind=Pod")
+
+
+def sets_losing_revisions(situation: Situation) -> set[str]:
+    return deleting(situation, "StatefulSet") if situation.has_deleted(policy="Foreground") else set()
+
+
+def sets_with_frozen_status(situation: Situation) -> set[str]:
+    is_frozen = situation.has_deleted("StatefulSet", "Orphan") or situation.has_deleted("Namespace")
+    return deleting(situation, "StatefulSet") if is_frozen else set()
+
+
+def namespaces_awaiting_pods(situation: Situation) -> set[str]:
+    return deleting(situation, "Namespace") if deleting(situation, "Pod") else set()
+
+
+def has_finished_surplus_pod(situation: Situation) -> bool:
+    """Whether only upstream has kept a finished Pod outside its StatefulSet's ordinals."""
+    only_theirs = situation.theirs - situation.ours
+    for pod in find(only_theirs, r"Pod/(\w+-\d+) .* (Failed|Succeeded): metadata.ownerReferences=.*kind=StatefulSet"):
+        name, ordinal = pod.split("-")
+        start = number(situation.theirs, f"StatefulSet/{name}", "spec.ordinals.start")
+        if not 0 <= int(ordinal) - start < number(situation.theirs, f"StatefulSet/{name}", "spec.replicas"):
+            return True
+    return False
+
+
+def has_edited_deleting_set(situation: Situation) -> bool:
+    last = situation.steps[-1]
+    is_edit = last.verb == "roll-back" or (last.verb == "patch" and "template" in last.arguments.get("spec", {}))
+    return is_edit and f"{last.kind}/{last.name}" in deleting(situation, "StatefulSet")
+
+
+def has_taken_name(situation: Situation) -> bool:
+    """Whether more Pods have the names of a parallel StatefulSet than it owns, on both sides."""
+    def is_short(facts: Facts, name: str) -> bool:
+        pods = find(facts, rf"Pod/({name}-\d+) [^:]+: kind=Pod")
+        return len(pods) > number(facts, f"StatefulSet/{name}", "status.replicas")
+
+    return any(is_short(situation.theirs, name) and is_short(situation.ours, name) for name in parallel_sets(situation))
+
+
+def has_other_owner_for_unready_pod(situation: Situation) -> bool:
+    """Whether only upstream has left a claim to a Pod that is not ready, or is terminating."""
+    only_theirs = situation.theirs - situation.ours
+    owners = find(only_theirs, r"PersistentVolumeClaim/data-(\w+-\d+): metadata.ownerReferences=.*kind=Pod")
+    return bool(owners & unready_pods(situation.theirs & situation.ours, r"\w+"))
+
+
+def rolls_beside_unready_pod(situation: Situation) -> bool:
+    """Whether only Sampan has kept a ready Pod of an unfinished parallel rollout, in which another Pod is down."""
+    def is_held_up(name: str) -> bool:
+        ours, subject = situation.ours, f"StatefulSet/{name}"
+        is_unfinished = number(ours, subject, "status.updatedReplicas") < number(ours, subject, "spec.replicas")
+        spared = find(ours - situation.theirs, rf"Pod/({name}-\d+) [^:]+ ready since \d+: kind=Pod")
+        return is_unfinished and bool(spared) and bool(unready_pods(ours, name))
+
+    return any(map(is_held_up, parallel_sets(situation)))
+
+
+def has_silenced_unready_node(situation: Situation) -> bool:
+    """Whether the last step has silenced a node that was not ready, and on which upstream still has a ready Pod."""
+    last = situation.steps[-1]
+    reports = [step.arguments["ready"] for step in situation.steps if (step.verb, step.name) == ("report", last.name)]
+    ready_pods = find(situation.theirs, rf"(Pod/.* {re.escape(last.name)} Running ready) [^:]+: kind=Pod")
+    return last.verb == "power-off" and reports[-1:] == [False] and bool(ready_pods)

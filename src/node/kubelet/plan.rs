@@ -291,7 +291,7 @@ fn plan_running(observed: &Observed<'_>, plan: &mut Plan) {
     }
     let changes = changes(observed);
     if changes.kill_pod {
-        if !stop_everything(observed, plan)
+        if !stop_everything(observed, changes.create_sandbox.is_some(), plan)
             && let Some(need) = &changes.create_sandbox
         {
             if !observed.network_ready && !pod::is_host_network(observed.pod) {
@@ -319,10 +319,16 @@ fn plan_running(observed: &Observed<'_>, plan: &mut Plan) {
 }
 
 /// Stops whatever still runs, sidecars after the containers that they serve; false if nothing runs.
-fn stop_everything(observed: &Observed<'_>, plan: &mut Plan) -> bool {
+fn stop_everything(observed: &Observed<'_>, gets_new_sandbox: bool, plan: &mut Plan) -> bool {
     let mut anything = false;
     let grace = termination_grace(observed.pod);
     let needs_sidecars = stop::needs_sidecars(observed);
+    // A container that exits with 0 because it was told to stop has not done its work.
+    let restarts = |name: &str| {
+        let spec = pod::spec(observed.pod);
+        let container = spec.containers.iter().find(|one| one.name == name);
+        gets_new_sandbox && container.is_some_and(|one| pod::restarts_after_kill(one, spec))
+    };
     for instance in observed.runtime.live() {
         anything = true;
         let waits = needs_sidecars && stop::sidecar_index(observed.pod, &instance.name).is_some();
@@ -332,7 +338,7 @@ fn stop_everything(observed: &Observed<'_>, plan: &mut Plan) -> bool {
                 name: instance.name.clone(),
                 message: format!("Stopping container {}", instance.name),
                 grace,
-                restarts: false,
+                restarts: restarts(&instance.name),
             });
         }
     }

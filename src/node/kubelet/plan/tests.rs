@@ -212,6 +212,20 @@ fn a_dead_sandbox_takes_the_containers_with_it() {
 }
 
 #[test]
+fn a_container_that_is_stopped_with_its_dead_sandbox_runs_again_whatever_its_exit_code() {
+    for (policy, expected) in [("Always", true), ("OnFailure", true), ("Never", false)] {
+        let spec = json!({"restartPolicy": policy, "containers": [{"name": "a"}]});
+        let mut world = World::new(spec).with_sandbox().run("a", Running, 0);
+        world.runtime.sandboxes[0].ready = false;
+        let actions = world.plan().actions;
+        assert!(
+            matches!(actions[..], [Action::Kill { restarts, .. }] if restarts == expected),
+            "{policy}: {actions:?}"
+        );
+    }
+}
+
+#[test]
 fn deletion_goes_down_step_by_step() {
     let mut world = two()
         .with_sandbox()

@@ -63,6 +63,8 @@ PARTINGS: dict[str, Callable[[Situation], bool]] = {
         situations.rolls_beside_unready_pod,
     "The Pods of a silent node become unready even if it was not ready before":
         situations.has_silenced_unready_node,
+    "A container that exits with 0 when its sandbox is replaced runs again, even behind init containers":
+        situations.has_restarted_behind_init_containers,
 }
 
 

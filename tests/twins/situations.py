@@ -105,3 +105,16 @@ def has_silenced_unready_node(situation: Situation) -> bool:
     reports = [step.arguments["ready"] for step in situation.steps if (step.verb, step.name) == ("report", last.name)]
     ready_pods = find(situation.theirs, rf"(Pod/.* {re.escape(last.name)} Running ready) [^:]+: kind=Pod")
     return last.verb == "power-off" and reports[-1:] == [False] and bool(ready_pods)
+
+
+def has_restarted_behind_init_containers(situation: Situation) -> bool:
+    """Whether, after the last step has killed its sandbox, only upstream has left such a container completed."""
+    last = situation.steps[-1]
+    pod = last.name.partition("/")[0]
+    specs = [step.arguments["spec"] for step in situation.steps
+             if (step.verb, step.kind, step.name) == ("create", "Pod", pod)]
+    if last.verb != "kill-sandbox" or specs[-1]["restartPolicy"] != "OnFailure" or not specs[-1]["initContainers"]:
+        return False
+
+    completed = find(situation.theirs, rf"Container/{pod}/(\w+): state=terminated Completed 0")
+    return bool(completed & find(situation.ours, rf"Container/{pod}/(\w+): state=running"))

@@ -222,21 +222,47 @@ build_quick() {
     profile=debug
 }
 
+# The memory that the profile `dist` needs, in GiB: the peak of its link, which is one process, and a margin.
+# That peak was 5.5 GB for this machine's architecture, and 9.1 GB for arm64 with the standard library built from source.
+dist_memory_native=7
+dist_memory_cross=10
+
+# Prints the whole GiB of memory that a build can have, or nothing if that is unknown.
+available_memory() {
+    awk '$1 == "MemAvailable:" { print int($2 / 1048576); found = 1 } END { exit !found }' /proc/meminfo 2>/dev/null && return
+    # macOS has no such figure, and compresses other programs' memory on demand. A quarter is left to those.
+    sysctl -n hw.memsize 2>/dev/null | awk '{ print int($1 * 0.75 / 1073741824) }'
+}
+
+# `dist` adds link-time optimisation, which makes the executable a third smaller, and the order of the hot functions.
 build_optimised() {
     say "building (40 minutes or more on two cores; with --quick, under 15)"
-    # Link-time optimisation makes the executable a third smaller, but takes one process of 5.5 GB.
-    profile=release
-    if awk '$1 == "MemAvailable:" { enough = $2 >= 7 * 1024 * 1024 } END { exit !enough }' /proc/meminfo; then
-        profile=dist
+    needed=$dist_memory_native
+    [ "$is_cross" = 0 ] || needed=$dist_memory_cross
+    available=$(available_memory)
+    if [ -z "$available" ]; then
+        say "cannot tell how much memory is free: the executable will be larger than a published one"
+    elif [ "$available" -lt "$needed" ]; then
+        say "less than $needed GiB of memory is free: the executable will be larger than a published one"
     else
-        say "less than 7 GiB of memory is free: the executable will be larger than a published one"
-    fi
-    if ! cargo_build; then
+        profile=dist
+        build_ordered && return
         # A container's memory limit is not in /proc/meminfo.
-        [ "$profile" = dist ] || fail "the build failed"
         say "trying again without link-time optimisation, which needs less memory"
-        profile=release
-        cargo_build || fail "the build failed"
+    fi
+    profile=release
+    cargo_build || fail "the build failed"
+}
+
+# Links the functions of an idle node together, if the linker can. packaging/cross does that by itself.
+build_ordered() {
+    if [ "$is_cross" = 1 ]; then
+        cargo_build
+    elif linker_script=$("$here/packaging/linker-script" --try 2>/dev/null); then
+        (cd "$here" && cargo rustc --profile "$profile" --locked --bin sampan -- -C "link-arg=-T$linker_script")
+    else
+        say "this linker cannot order functions: the node will need a little more memory"
+        cargo_build
     fi
 }
 

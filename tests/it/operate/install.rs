@@ -1,6 +1,7 @@
 //! `install.sh` and `sampan uninstall`, on machines made of namespaces: own network, own /etc, /run, /usr/local, /var.
 
 mod architectures;
+mod build;
 mod data_dir;
 mod piped;
 mod playbook;

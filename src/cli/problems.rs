@@ -91,10 +91,10 @@ pub(crate) fn lines(list: &Result<ProblemList, String>, node: &str, own: &Report
     let summary = match (others.len(), own.findings.is_empty()) {
         (0, true) if list.in_progress.is_empty() => "none".to_owned(),
         (0, true) => "none so far".to_owned(),
-        (0, false) => "only those of this machine".to_owned(),
+        (0, false) => "none besides the findings above".to_owned(),
         (count, true) => format!("{count}; `sudo sampan why` has the evidence"),
         (count, false) => {
-            format!("{count} beside those of this machine; `sudo sampan why` has the evidence")
+            format!("{count} besides the findings above; `sudo sampan why` has the evidence")
         }
     };
 
@@ -200,7 +200,7 @@ mod tests {
             lines(&Ok(list), "a", &own).join("\n")
         };
         let text = shown(vec![disk("a", Severity::Warning)]);
-        assert_eq!(text, "problems: only those of this machine");
+        assert_eq!(text, "problems: none besides the findings above");
         let text = shown(vec![
             disk("a", Severity::Critical),
             disk("b", Severity::Warning),

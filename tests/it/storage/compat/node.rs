@@ -60,7 +60,7 @@ pub(super) fn assert_no_alarm(machine: &Machine) {
             return !line.ends_with(", ok");
         }
         if let Some(summary) = line.strip_prefix("problems: ") {
-            return !["none", "only those of this machine"].contains(&summary);
+            return !["none", "none besides the findings above"].contains(&summary);
         }
         let signs = ["damaged", "unreadable", "behind", "FAILED", "unclaimed"];
         line.contains(&machine.data_dir) || signs.iter().any(|sign| line.contains(sign))

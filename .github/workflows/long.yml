@@ -17,8 +17,11 @@ jobs:
       image: debian:12
       options: --privileged --init --cgroupns=host --volume /tmp
     steps:
+      # The slice `previous-release` builds an earlier commit, and without git the checkout has no history.
+      - run: apt-get update && apt-get install -y git && git config --system safe.directory '*'
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/toolchain
       # Some peers of the long tests come from conda-forge. The action unpacks its download with bzip2.

@@ -5,6 +5,7 @@ mod build;
 mod data_dir;
 mod piped;
 mod playbook;
+mod readme;
 mod remote;
 mod tools;
 

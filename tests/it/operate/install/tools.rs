@@ -61,6 +61,19 @@ fn mirror(directory: &Path) {
     );
 }
 
+/// A [`mirror`] whose kubectl for this machine is the real one.
+pub(super) fn mirror_with_kubectl(directory: &Path) {
+    mirror(directory);
+    let real_kubectl = tools().join("bin/kubectl");
+    shell_in(
+        directory,
+        &format!(
+            "cd kubernetes/v*/bin/linux/{ARCH}; cp {} kubectl; sha256sum kubectl | head -c 64 >kubectl.sha256",
+            real_kubectl.display()
+        ),
+    );
+}
+
 #[test]
 fn a_release_packs_only_verified_tools() {
     let scratch = Scratch::new("pack");
@@ -116,16 +129,7 @@ fn a_release_packs_only_verified_tools() {
 #[test]
 fn the_tools_work_as_typed_after_an_installation_and_an_upgrade() {
     let scratch = Scratch::new("typed");
-    mirror(scratch.path());
-    let real_kubectl = tools().join("bin/kubectl");
-    let kubectl = format!("kubernetes/v*/bin/linux/{ARCH}");
-    shell_in(
-        scratch.path(),
-        &format!(
-            "cd {kubectl}; cp {} kubectl; sha256sum kubectl | head -c 64 >kubectl.sha256",
-            real_kubectl.display()
-        ),
-    );
+    mirror_with_kubectl(scratch.path());
 
     let machine = Machine::new("typed");
     machine.hide("kubectl");

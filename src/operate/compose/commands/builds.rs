@@ -298,7 +298,7 @@ impl Session {
     }
 
     /// Whether this version of an image came from a builder, and not from a registry.
-    pub(super) async fn is_imported(&self, node: &str, name: &str, digest: &str) -> Result<bool> {
+    async fn is_imported(&self, node: &str, name: &str, digest: &str) -> Result<bool> {
         let stored = self
             .ready_image(node, &format!("{name}@{digest}"), PullPolicy::Never)
             .await?;

@@ -7,6 +7,7 @@ use sampan_api::json::Json as _;
 use sampan_kubelet::images::inspect::{
     ImageDetails, PULL_PATH, PullPolicy, PullRequest, PullResponse,
 };
+use sampan_message::command;
 use sampan_types::keys;
 
 use super::api::{is_schedulable, is_server};
@@ -54,10 +55,24 @@ impl Session {
             if services
                 .any(|service| service.build.is_some() && service.image.as_ref() == Some(&image))
                 && let Some(digest) = recorded
-                && self.is_imported(node, &image, digest).await?
             {
-                self.note(&format!("{image}: built locally, so no registry was asked"));
-                continue;
+                let pinned = format!("{image}@{digest}");
+                match self.ready_image(node, &pinned, PullPolicy::Missing).await {
+                    Ok(Some(stored)) if stored.digest.is_some() => {}
+                    Ok(Some(_)) => {
+                        self.note(&format!("{image}: built locally, so no registry was asked"));
+                        continue;
+                    }
+                    lost => {
+                        failures.extend(lost.err().map(|error| error.to_string()));
+                        failures.push(format!(
+                            "{image}: not pulled, because node {node} has lost the project's version, which may be a local build. `{}` builds it again, and `{}` takes the registry's image",
+                            command!("sampan compose up --build"),
+                            command!("sampan compose up --pull always")
+                        ));
+                        continue;
+                    }
+                }
             }
             let before = match recorded {
                 Some(digest) => Some(digest.to_owned()),

@@ -49,6 +49,7 @@ fn printed_commands_work_from_anywhere_and_dockers_builds_update_a_project() {
     let host = &with_backups();
     printed_commands_repeat_the_start(host);
     dockers_habits_work_or_are_explained(host);
+    no_registry_replaces_a_lost_build(host);
     builds_are_updates(host, "", "DOCKER_BUILDKIT=0 docker build -q");
 }
 
@@ -89,6 +90,30 @@ fn dockers_habits_work_or_are_explained(host: &Host) {
     assert_has(
         &host.refusal("notes", "sampan app logs journal -n 20"),
         &["--tail"],
+    );
+}
+
+/// The record names a version that neither the node nor the registry has.
+fn no_registry_replaces_a_lost_build(host: &Host) {
+    let _registry = publish(host, "4");
+    host.write_file(
+        "lost/compose.yaml",
+        "services: {web: {image: '${REGISTRY}/notes:latest', build: ., command: [sh, -c, ':']}}",
+    );
+    host.run("lost", "sampan compose up; sampan compose pull");
+
+    let versions = format!(
+        "compose.sampan.io/images=$REGISTRY/notes:latest=sha256:{:064}",
+        1
+    );
+    let lose = format!("kubectl annotate --overwrite namespace lost {versions}");
+    assert_has(
+        &host.refusal("lost", &format!("{lose}; sampan compose pull")),
+        &["may be a local build", "up --pull always"],
+    );
+    host.run(
+        "lost",
+        "sampan compose up --pull always; sampan compose pull",
     );
 }
 

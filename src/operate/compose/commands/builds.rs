@@ -239,7 +239,10 @@ impl Session {
                 }
                 Verdict::Take => {
                     let facts = self.take_build(survey, &name, local).await?;
-                    if facts.digest.as_ref() == Some(&local.id) {
+                    let recorded = versions::recorded(&survey.record)
+                        .get(name.as_str())
+                        .copied();
+                    if facts.digest.as_ref() == Some(&local.id) && recorded != Some(&local.id) {
                         self.note(&format!("{name}: takes the newer build that {builder} has"));
                     }
                     taken.insert(name, facts);
@@ -274,11 +277,11 @@ impl Session {
             .resolve_image(node, name, &recorded, PullPolicy::Never)
             .await?;
         let Some(image) = image else {
-            // A node may have removed the image, whose age is then unknown.
-            return Ok(match recorded.get(name) {
-                Some(digest) => (*digest != id).then_some(Deployed::Import(None)),
-                None => Some(Deployed::Nothing),
-            });
+            // A node may have removed the image. Its age is then unknown, but the very same one can come back.
+            return Ok(Some(match recorded.get(name) {
+                Some(digest) if *digest != id => Deployed::Import(None),
+                _ => Deployed::Nothing,
+            }));
         };
         if image.id == id || image.digest.as_deref() == Some(id) {
             return Ok(None);

@@ -50,8 +50,16 @@ pub(super) struct LocalImage {
     pub(super) id: String,
     /// In seconds since 1970.
     pub(super) created: Option<i64>,
-    /// Whether it is known to be a registry's image.
-    pub(super) is_pulled: bool,
+    pub(super) origin: Origin,
+}
+
+/// How an image came into a builder's store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Built,
+    Pulled,
+    /// Pulled if the registry has the image's ID as a digest.
+    Unknown,
 }
 
 impl Builder {
@@ -106,7 +114,7 @@ impl Builder {
             builder: self.clone(),
             id: format!("sha256:{}", id.trim_start_matches("sha256:")),
             created: seconds(created),
-            is_pulled: false,
+            origin: Origin::Built,
         })
     }
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use sampan_kubelet::images::inspect::PullPolicy;
 use sampan_message::command;
 
-use super::builder::{self, BuildError, Builder, LocalImage};
+use super::builder::{self, BuildError, Builder, LocalImage, Origin};
 use super::docker::DockerState;
 use super::docker_images::with_built_images;
 use super::error::{CommandError, Result};
 use super::facts::Survey;
-use super::images::{image_facts, pulling_node};
+use super::images::{image_facts, policy_of, pulling_node};
 use super::{Session, UpOptions, versions};
 use crate::model::{BUILT, Build, Project, Service};
 use crate::plan::ImageFacts;
@@ -52,13 +52,13 @@ fn judge(has_build: bool, deployed: Deployed, local: &LocalImage) -> Verdict {
             .zip(time)
             .is_some_and(|(own, other)| own > other)
     };
-    match (has_build && !local.is_pulled, deployed) {
+    match (has_build && local.origin != Origin::Pulled, deployed) {
         (true, Deployed::Nothing) => Verdict::Take,
         (true, Deployed::Build(time)) if is_older(time) != Some(true) => Verdict::Take,
         (true, Deployed::Import(time)) if is_newer(time) => Verdict::Take,
         (true, Deployed::Build(_) | Deployed::Import(_)) => Verdict::Mention,
         (false, Deployed::Nothing) => Verdict::Ignore,
-        (false, Deployed::Pulled(_)) if local.is_pulled => Verdict::Ignore,
+        (_, Deployed::Pulled(_)) if local.origin != Origin::Built => Verdict::Ignore,
         (_, Deployed::Build(time) | Deployed::Import(time) | Deployed::Pulled(time)) => {
             if is_older(time) == Some(true) {
                 Verdict::Ignore
@@ -200,8 +200,12 @@ impl Session {
             return Ok(BTreeMap::new());
         }
         let names = selected_images(project).into_keys();
-        let in_docker =
-            names.filter_map(|name| survey.docker.local_image(&name).map(|image| (name, image)));
+        let in_docker = names.filter_map(|name| {
+            survey
+                .docker
+                .local_image(&project.name, &name)
+                .map(|image| (name, image))
+        });
         let in_docker = in_docker.collect();
         let other = Builder::choose(None, &options.environment);
         let project = project.clone();
@@ -229,6 +233,8 @@ impl Session {
             // The flag asks for the registry's image, where there may be one.
             let pulls = options.pull == Some(PullPolicy::Always)
                 && service.pull_policy.as_deref() != Some(BUILT);
+            let may_ask = local.origin == Origin::Unknown
+                && policy_of(project, &name, options.pull) != Some(PullPolicy::Never);
             match judge(has_build, deployed, local) {
                 _ if pulls || (has_build && options.build.is_some()) => {}
                 Verdict::Ignore => {}
@@ -237,6 +243,7 @@ impl Session {
                         "would take the build of {name} that {builder} has"
                     ));
                 }
+                Verdict::Take if may_ask && self.is_in_registry(survey, &name, local).await? => {}
                 Verdict::Take => {
                     let facts = self.take_build(survey, &name, local).await?;
                     let recorded = versions::recorded(&survey.record)
@@ -261,6 +268,18 @@ impl Session {
             }
         }
         Ok(taken)
+    }
+
+    /// Whether the registry serves this very image. Most names of local builds are refused there, which is no failure.
+    async fn is_in_registry(
+        &self,
+        survey: &Survey,
+        name: &str,
+        local: &LocalImage,
+    ) -> Result<bool> {
+        let pinned = format!("{name}@{}", local.id);
+        let image = self.ready_image(pulling_node(survey)?, &pinned, PullPolicy::Missing);
+        Ok(matches!(image.await, Ok(Some(image)) if image.digest.is_some()))
     }
 
     /// What the project has under this name; `None` if that is the image with this ID.
@@ -358,15 +377,26 @@ mod tests {
             (Pulled(earlier), Mention, Mention, Ignore),
             (Pulled(later), Ignore, Ignore, Ignore),
         ] {
-            let local = |is_pulled| LocalImage {
+            let local = |origin| LocalImage {
                 builder: Builder::Podman,
                 id: String::new(),
                 created: Some(2),
-                is_pulled,
+                origin,
             };
-            let verdicts = [(true, false), (false, false), (false, true)]
-                .map(|(has_build, is_pulled)| judge(has_build, deployed, &local(is_pulled)));
-            assert_eq!(judge(true, deployed, &local(true)), without_if_pulled);
+            let verdicts = [
+                (true, Origin::Built),
+                (false, Origin::Built),
+                (false, Origin::Pulled),
+            ]
+            .map(|(has_build, origin)| judge(has_build, deployed, &local(origin)));
+            assert_eq!(
+                judge(true, deployed, &local(Origin::Pulled)),
+                without_if_pulled
+            );
+            assert_eq!(
+                judge(false, deployed, &local(Origin::Unknown)),
+                without_if_pulled
+            );
             assert_eq!(
                 verdicts,
                 [with_build, without, without_if_pulled],

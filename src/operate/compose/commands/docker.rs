@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinError;
 
 use self::locate::Daemon;
-use super::builder::{Builder, LocalImage};
+use super::builder::{Builder, LocalImage, Origin};
 use super::record::resolved;
 use crate::model::{Project, StringMap};
 use crate::plan::ClaimSource;
@@ -397,15 +397,13 @@ impl DockerState {
     }
 
     /// The image that has this name now.
-    pub(super) fn local_image(&self, name: &str) -> Option<LocalImage> {
+    pub(super) fn local_image(&self, project: &str, name: &str) -> Option<LocalImage> {
         let image = self.image(name)?;
-        let mut digests = image.list("RepoDigests").iter().filter_map(Value::as_str);
         Some(LocalImage {
             builder: Builder::Docker(self.socket.clone()?),
             id: image.text("Id").to_owned(),
             created: image["Created"].as_i64(),
-            // containerd's image store gives every image its ID as a digest.
-            is_pulled: digests.any(|digest| !digest.ends_with(image.text("Id"))),
+            origin: origin(image, project),
         })
     }
 
@@ -452,4 +450,20 @@ fn stored_networks(daemon: &Daemon) -> Result<Vec<Value>, disk::Error> {
 
 fn is_not_listening(error: &io::Error) -> bool {
     [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind())
+}
+
+/// containerd's image store gives every image its ID as a digest, so there only a builder's traces tell a build.
+fn origin(image: &Value, project: &str) -> Origin {
+    let digests = image.list("RepoDigests");
+    let mut names = digests.iter().filter_map(Value::as_str);
+    if names.any(|digest| !digest.ends_with(image.text("Id"))) {
+        Origin::Pulled
+    } else if digests.is_empty()
+        || !image.text("ParentId").is_empty()
+        || image["Labels"]["com.docker.compose.project"] == project
+    {
+        Origin::Built
+    } else {
+        Origin::Unknown
+    }
 }

@@ -193,3 +193,19 @@ fn dockers_internal_networks_count_unless_the_project_declared_them() {
     assert_eq!(Vec::from_iter(state.internal_networks("app")), ["vault"]);
     assert!(state.has_network("proxy") && !state.has_network("porxy"));
 }
+
+#[test]
+fn a_digest_that_is_the_id_does_not_tell_a_pull_from_a_build() {
+    for (digest, parent, built_for, expected) in [
+        (None, "", "", Origin::Built),
+        (Some("web@sha256:2"), "", "app", Origin::Pulled),
+        (Some("web@sha256:1"), "", "", Origin::Unknown),
+        (Some("web@sha256:1"), "", "other", Origin::Unknown),
+        (Some("web@sha256:1"), "", "app", Origin::Built),
+        (Some("web@sha256:1"), "sha256:3", "", Origin::Built),
+    ] {
+        let labels = json!({"com.docker.compose.project": built_for});
+        let image = json!({"Id": "sha256:1", "RepoDigests": Vec::from_iter(digest), "ParentId": parent, "Labels": labels});
+        assert_eq!(origin(&image, "app"), expected, "{image}");
+    }
+}

@@ -216,11 +216,13 @@ impl Session {
     pub(super) async fn take_newer_builds(
         &self,
         project: &Project,
-        survey: &Survey,
+        survey: &mut Survey,
         options: &UpOptions,
     ) -> Result<BTreeMap<String, ImageFacts>> {
         let mut taken = BTreeMap::new();
         for (name, service) in selected_images(project) {
+            survey.skips_builds |=
+                options.dry_run && options.build.is_some() && service.build.is_some();
             let local = survey.local_images.get(&name);
             let Some(local) = local.filter(|_| !survey.taken_images.contains_key(&name)) else {
                 continue;
@@ -239,8 +241,14 @@ impl Session {
                 _ if pulls || (has_build && options.build.is_some()) => {}
                 Verdict::Ignore => {}
                 Verdict::Take if options.dry_run => {
+                    survey.skips_builds = true;
+                    let unless = if may_ask {
+                        ", unless it is a registry's image"
+                    } else {
+                        ""
+                    };
                     self.note(&format!(
-                        "would take the build of {name} that {builder} has"
+                        "would take the build of {name} that {builder} has{unless}"
                     ));
                 }
                 Verdict::Take if may_ask && self.is_in_registry(survey, &name, local).await? => {}

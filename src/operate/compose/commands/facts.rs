@@ -41,7 +41,7 @@ pub(super) struct Survey {
     /// The Services of all namespaces.
     pub(super) services: Vec<Value>,
     pub(super) has_address_pool: bool,
-    /// Empty except in `up`, like the next three.
+    /// Empty except in `up`, like the rest.
     pub(super) docker: DockerState,
     /// What this machine's builders have under the names of the project's images.
     pub(super) local_images: BTreeMap<String, LocalImage>,
@@ -49,6 +49,8 @@ pub(super) struct Survey {
     pub(super) copies_again: bool,
     /// The images that are in the version that Docker or another builder has.
     pub(super) taken_images: BTreeMap<String, ImageFacts>,
+    /// Whether a dry run has left out a build, and so plans with the image before it.
+    pub(super) skips_builds: bool,
 }
 
 impl Survey {

@@ -143,7 +143,13 @@ impl Session {
             .plan_update(project, &plan, &survey, &live, options)
             .await?;
         if options.dry_run {
-            return Ok((steps.describe(&plan, &live), None));
+            let mut lines = steps.describe(&plan, &live);
+            if survey.skips_builds {
+                lines.push("would update the services that get another build".to_owned());
+            } else if lines.is_empty() {
+                lines.push("no object would change".to_owned());
+            }
+            return Ok((lines, None));
         }
         self.confirm_copies(&steps.copies, &survey).await?;
 
@@ -346,9 +352,6 @@ impl Steps<'_> {
                 Title::own(&conversion.claim.name)
             )
         }));
-        if lines.is_empty() {
-            lines.push("no object would change".to_owned());
-        }
         lines
     }
 }

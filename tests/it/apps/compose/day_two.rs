@@ -243,7 +243,9 @@ fn builds_are_updates(host: &Host, setup: &str, build: &str) {
     assert_has(&run("sampan compose pull"), &["site-worker: built locally"]);
 
     let rebuild = format!("echo 2 >app/version; {build} -t site-app --build-arg GREETING=hi app");
-    let updated = run(&format!("{rebuild}; sampan compose up"));
+    let planned = run(&format!("{rebuild}; sampan compose up --dry-run"));
+    assert_has(&planned, &["would take the build", "would update"]);
+    let updated = run("sampan compose up");
     assert_has(&updated, &["takes the newer build", "there is a snapshot"]);
     has_run("hello 1\nhi 2");
 

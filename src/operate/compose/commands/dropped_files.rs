@@ -34,11 +34,16 @@ impl Session {
             return Ok(());
         };
         let location = RecordLocation::of(&self.namespace, node);
-        // Saving reports a record that is out of reach, and a damaged one has nothing to lose.
-        let Ok(Some(earlier)) =
-            ProjectFiles::load(&self.admin.cluster.client, &location.name).await
-        else {
-            return Ok(());
+        let earlier = match ProjectFiles::load(&self.admin.cluster.client, &location.name).await {
+            Ok(Some(earlier)) => earlier,
+            Ok(None) => return Ok(()),
+            Err(error) => {
+                self.warn(&format!(
+                    "cannot tell whether a file has vanished since the last `up`, which later backups would lack: {}",
+                    sampan_util::chain(&error)
+                ));
+                return Ok(());
+            }
         };
         let is_missing = |path: &Path| disk::exists(path).is_ok_and(|exists| !exists);
         let DroppedFiles { vanished, unused } = dropped(&earlier, selection, is_missing);

@@ -212,6 +212,17 @@ fn printed_commands_repeat_the_start(host: &Host) {
         "rm prod.yaml; sampan compose -p journal up --dry-run",
     );
     assert_has(&vanished, &["prod.yaml has vanished"]);
+
+    let record = "$(kubectl get secret -n kube-system -o name | grep 'journal\\.')";
+    let damage =
+        format!(r#"kubectl patch -n kube-system {record} -p '{{"data": {{"index.json": ""}}}}'"#);
+    assert_has(
+        &host.run(
+            "notes",
+            &format!("{damage}; sampan compose -p journal up --dry-run"),
+        ),
+        &["cannot tell whether a file has vanished"],
+    );
 }
 
 /// `setup` chooses the builder, and `build` is its own command.

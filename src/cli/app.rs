@@ -313,6 +313,7 @@ impl Invocation<'_> {
             Action::Restart => {
                 let options = StartOptions {
                     restarts: true,
+                    checks_data: true,
                     ..StartOptions::default()
                 };
                 match self.project {

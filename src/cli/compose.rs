@@ -484,6 +484,7 @@ impl Invocation<'_> {
             restarts: self.action == Action::Restart,
             no_deps: self.flag("no-deps"),
             timeout_seconds: self.number("timeout"),
+            checks_data: true,
         }
     }
 

@@ -25,6 +25,8 @@ pub struct StartOptions {
     pub restarts: bool,
     pub no_deps: bool,
     pub timeout_seconds: Option<u32>,
+    /// Whether a start looks for wiped directories. After a restore or an undo, older data is what the owner chose.
+    pub checks_data: bool,
 }
 
 impl Session {
@@ -87,6 +89,10 @@ impl Session {
                 && chosen.iter().any(|own| is_related(other, own))
         }) {
             chosen.push(related);
+        }
+
+        if options.checks_data {
+            self.warn_of_wiped_data(&chosen).await?;
         }
 
         let mut plan = Plan::default();

@@ -166,7 +166,7 @@ pub(super) fn host_paths(object: &Value) -> Vec<&Path> {
     paths.filter(|path| path.parent().is_some()).collect()
 }
 
-fn bind_source(claim: &Value) -> Option<&Path> {
+pub(super) fn bind_source(claim: &Value) -> Option<&Path> {
     claim
         .annotation(keys::COMPOSE_SOURCE)
         .filter(|_| label(claim, keys::COMPOSE_VOLUME) == "bind")

@@ -91,6 +91,12 @@ fn dockers_habits_work_or_are_explained(host: &Host) {
         &host.refusal("notes", "sampan app logs journal -n 20"),
         &["--tail"],
     );
+
+    let wipe = "sampan app backup journal; sampan compose -p journal stop; rm disk/*";
+    assert_has(
+        &host.run("notes", &format!("{wipe}; sampan compose -p journal start")),
+        &["./disk on node a is empty or out of date"],
+    );
 }
 
 /// The record names a version that neither the node nor the registry has.

@@ -202,11 +202,20 @@ pub(super) fn created_directories<'a>(
     paths
 }
 
-pub(super) fn describe_unused(claim: &Value) -> String {
-    format!(
-        "no active service mounts volume {}, which has the data of {}; if it is obsolete, run `{}`",
+/// Offers to delete the claim only if this run `sees_all` of the project's services and settings.
+pub(super) fn describe_unused(claim: &Value, sees_all: bool) -> String {
+    let text = format!(
+        "no active service mounts volume {}, which has the data of {}",
         claim.name(),
         claim.annotation(keys::COMPOSE_SOURCE).unwrap_or("a volume"),
+    );
+    if !sees_all {
+        return format!(
+            "{text}; it is kept, since a profile, file or variable that this run lacks may use it"
+        );
+    }
+    format!(
+        "{text}; if it is obsolete, run `{}`",
         command!(
             "kubectl delete pvc {} -n {}",
             claim.name(),
@@ -275,6 +284,7 @@ mod tests {
         );
         let unused = unused_claims(&planned(&STACK.replace("data:", "new:")).1, &live);
         assert_eq!(unused.len(), 1);
-        assert!(describe_unused(unused[0]).contains("delete pvc data -n app"));
+        assert!(describe_unused(unused[0], true).contains("delete pvc data -n app"));
+        assert!(!describe_unused(unused[0], false).contains("delete"));
     }
 }

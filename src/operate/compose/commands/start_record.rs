@@ -37,6 +37,12 @@ impl Session {
     }
 }
 
+/// Whether every service is active, and the run has all files and variables of the last one.
+pub(super) fn sees_all(record: &Value, project: &Project) -> bool {
+    project.disabled.is_empty()
+        && ProjectStart::of(record).is_none_or(|recorded| lacking(&recorded, project).is_empty())
+}
+
 /// Whether the flags with which the project was loaded are known to start it as before.
 fn suffices(record: &Value, project: &Project) -> bool {
     match ProjectStart::of(record) {
@@ -215,6 +221,21 @@ mod tests {
             assert!(
                 lacking(&full.start, &full).is_empty() && lacking(&plain.start, &full).is_empty()
             );
+        });
+    }
+
+    #[test]
+    fn a_run_without_a_profile_or_a_file_does_not_see_all() {
+        with_files(&FILES, |root| {
+            let record = after_up(&Value::Null, &full(root), &[], false);
+            let sees = |change: fn(&mut LoadOptions)| {
+                let mut options = full(root);
+                change(&mut options);
+                sees_all(&record, &load(&options).unwrap().project)
+            };
+            assert!(sees(|_| {}));
+            assert!(!sees(|options| options.profiles.clear()));
+            assert!(!sees(|options| options.files.truncate(1)));
         });
     }
 

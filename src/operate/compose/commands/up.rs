@@ -111,8 +111,9 @@ impl Session {
                 path.display()
             ));
         }
+        let sees_all = start_record::sees_all(&survey.record, project);
         for claim in unused {
-            self.warn(&originals::describe_unused(claim));
+            self.warn(&originals::describe_unused(claim, sees_all));
         }
 
         if survey.is_at_home() {

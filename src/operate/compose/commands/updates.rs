@@ -175,8 +175,9 @@ impl Session {
         for planned in plan.workloads.iter_mut().chain(&mut plan.one_off) {
             if keep_undone(&mut planned.object, undone, &present) {
                 self.warn(&format!(
-                    "service {} keeps its earlier image, because this update was undone; `up --update-again` repeats it",
-                    planned.name
+                    "service {} keeps its earlier image, because this update was undone; `{}` repeats it",
+                    planned.name,
+                    command!("sampan compose up --update-again")
                 ));
             }
         }

@@ -94,7 +94,10 @@ fn check_service(service: NamedService) {
         let advice = service.how_to_leave_out();
         service.refuse(
             &["build"],
-            format!("the image is not built yet: `up --build` builds it. {advice}"),
+            format!(
+                "the image is not built yet: `{}` builds it. {advice}",
+                sampan_message::command!("sampan compose up --build")
+            ),
         );
     } else if service.build.is_some() && service.pull_policy.as_deref() != Some(BUILT) {
         service.warn(

@@ -247,7 +247,7 @@ fn builds_are_updates(host: &Host, setup: &str, build: &str) {
 
     assert_has(
         &refusal("echo 1 >app/version; sampan compose up"),
-        &["up --build"],
+        &["compose up --build`"],
     );
     assert_has(
         &refusal("PATH=/none; sampan compose up --build"),
@@ -267,7 +267,10 @@ fn builds_are_updates(host: &Host, setup: &str, build: &str) {
     has_run("hello 1\nhi 2");
 
     run("sampan compose undo --yes");
-    assert_has(&run("sampan compose up"), &["this update was undone"]);
+    assert_has(
+        &run("sampan compose up"),
+        &["this update was undone", "compose up --update-again`"],
+    );
     has_run("hello 1\nhello 1");
 
     // The first image is built, and the second is not.

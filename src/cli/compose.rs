@@ -167,7 +167,9 @@ impl Invocation<'_> {
             | Action::Exec => match load::load(&self.files) {
                 Ok(LoadedProject { project, .. }) => self.connect(&project.name, Some(&project)),
                 Err(errors) => {
-                    print_warnings(&errors.0);
+                    if !self.needs_no_file() {
+                        print_warnings(&errors.0);
+                    }
                     let name = load::project_name(&self.files);
                     self.connect(
                         &name.context("cannot tell the project's name; give it with -p")?,
@@ -176,6 +178,13 @@ impl Invocation<'_> {
                 }
             },
         }
+    }
+
+    /// As under Docker, `-p NAME` is all that these commands need, in any directory.
+    fn needs_no_file(&self) -> bool {
+        [Action::Ps, Action::Logs, Action::Exec].contains(&self.action)
+            && self.files.project_name.is_some()
+            && self.files.files.is_empty()
     }
 
     fn flag(&self, id: &str) -> bool {

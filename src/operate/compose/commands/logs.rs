@@ -115,7 +115,7 @@ impl Session {
                 "service {service} has no container, and so no log: `stop` and `down` discard it"
             ));
         }
-        if rows.is_empty() && options.services.is_empty() {
+        if rows.iter().all(|row| row.id.is_empty()) && options.services.is_empty() {
             self.warn("the project has no container, and so no log: `stop` and `down` discard it");
         }
         self.print_logs(&rows, Selection::Project(project), options)

@@ -92,9 +92,17 @@ fn dockers_habits_work_or_are_explained(host: &Host) {
         &["--tail"],
     );
 
-    let wipe = "sampan app backup journal; sampan compose -p journal stop; rm disk/*";
+    host.run(
+        "notes",
+        "sampan app backup journal; sampan compose -p journal --profile tools stop",
+    );
+    let logs = host.run("", "sampan compose -p journal logs");
+    assert!(
+        logs.contains("no log") && !logs.contains("compose.yaml"),
+        "{logs}"
+    );
     assert_has(
-        &host.run("notes", &format!("{wipe}; sampan compose -p journal start")),
+        &host.run("notes", "rm disk/*; sampan compose -p journal start"),
         &["./disk on node a is empty or out of date"],
     );
 }

@@ -15,6 +15,8 @@ pub(crate) const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 const BUILD_ADVICE: &str = "`sampan compose build` builds the images of a project, and `sampan image import` loads any other.";
+const PRUNE_ADVICE: &str =
+    "Nodes delete unused images when their disks fill. `sampan crictl rmi` deletes one now.";
 
 /// Replaces the flat list of commands with the groups.
 pub(crate) fn grouped(root: Command) -> Command {
@@ -40,14 +42,23 @@ pub(crate) fn advice_for(word: &str) -> Option<String> {
         "logs" => "For an app, run `sampan compose logs` or `sampan kubectl logs POD`. For Sampan itself, run `journalctl -u sampan`.".to_owned(),
         "start" | "stop" | "restart" => format!("For an app, run `sampan compose {word}`. For Sampan itself, run `sudo systemctl {word} sampan`."),
         "up" | "down" | "exec" | "run" | "pull" => format!("Run `sampan compose {word}` in the app's directory."),
-        "get" | "apply" | "describe" | "delete" | "top" => format!("Run `sampan kubectl {word}`."),
+        "get" | "apply" | "describe" | "delete" | "top" | "attach" | "events" => format!("Run `sampan kubectl {word}`."),
         "ls" | "list" | "ps" | "stats" => "Run `sampan app list`.".to_owned(),
         "system" | "df" => "For disk use, run `sampan app list`, `sampan volume list` or `sampan image list`.".to_owned(),
         "images" => "Run `sampan image list`.".to_owned(),
         "load" | "build" => BUILD_ADVICE.to_owned(),
-        "rm" => "Run `sampan compose down` in the app's directory, which keeps all volumes.".to_owned(),
+        "rm" | "remove" => "Run `sampan compose down` in the app's directory, which keeps all volumes.".to_owned(),
         "cp" => "Run `sampan kubectl cp`.".to_owned(),
-        "login" => "Nodes pull with the credentials in their registries.yaml, or with a Pod's imagePullSecrets.".to_owned(),
+        "login" | "logout" => "Nodes pull with the credentials in their registries.yaml, or with a Pod's imagePullSecrets.".to_owned(),
+        "kill" | "pause" => "Run `sampan compose stop` in the app's directory.".to_owned(),
+        "unpause" => "Run `sampan compose start` in the app's directory.".to_owned(),
+        "create" | "wait" => format!("Run `sampan compose up` in the app's directory, or `sampan kubectl {word}`."),
+        "container" | "port" => "Run `sampan app list`, or `sampan compose ps` in the app's directory.".to_owned(),
+        "network" => "Each project's networks are in its Compose file. `sampan app list` shows the addresses.".to_owned(),
+        "info" => "Run `sampan status`.".to_owned(),
+        "update" => "For apps, run `sampan app updates`. For Sampan itself, see `sampan upgrade --help`.".to_owned(),
+        "rmi" | "prune" => PRUNE_ADVICE.to_owned(),
+        "commit" | "export" | "history" | "push" | "save" | "search" | "tag" => format!("Use Docker itself for that. {BUILD_ADVICE}"),
         "helm" => "Run Helm itself, with the kubeconfig that `sampan kubeconfig` prints.".to_owned(),
         _ => return None,
     })
@@ -76,9 +87,10 @@ fn advice_below(parent: &str, word: &str) -> Option<&'static str> {
             "A volume goes to the trash with its claim: see `sampan kubectl delete pvc`, and `sampan volume trash`."
         }
         ("volume", "inspect" | "df") => "Run `sampan volume list`.",
-        ("image", "prune" | "rm" | "rmi" | "remove") => {
-            "Nodes delete unused images when their disks fill. `sampan crictl rmi` deletes one now."
-        }
+        ("volume", "create") => "`sampan compose up` creates the volumes of a Compose file.",
+        ("image", "prune" | "rm" | "rmi" | "remove") => PRUNE_ADVICE,
+        ("image", "pull") => "Run `sampan compose pull` in the app's directory.",
+        ("image", "inspect") => "Run `sampan image list`, or `sampan crictl inspecti IMAGE`.",
         ("image", "load" | "build") => BUILD_ADVICE,
         _ => return None,
     })
@@ -86,6 +98,13 @@ fn advice_below(parent: &str, word: &str) -> Option<&'static str> {
 
 /// Replaces the parser's guess at one of Docker's words with advice. `parent` is the first argument.
 pub(crate) fn with_advice(error: clap::Error, parent: &str) -> clap::Error {
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    if parent == "inspect" && argument.is_some_and(|argument| !argument.starts_with('-')) {
+        return clap::Error::raw(
+            ErrorKind::InvalidSubcommand,
+            "`sampan inspect` writes a support bundle. For an app, run `sampan why NAME` or `sampan kubectl describe pod POD`.\n",
+        );
+    }
     let word = error
         .get(ContextKind::InvalidSubcommand)
         .map(ToString::to_string);
@@ -116,6 +135,21 @@ mod tests {
         let error = crate::parse(&arguments).err();
         let error = error.filter(|error| error.kind() == ErrorKind::InvalidSubcommand);
         error.map(|error| error.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn dockers_ordinary_commands_point_to_one_of_ours() {
+        let lines = "kill web,rmi web,info,network ls,container ls,events,save web,tag a b,push web,prune,logout,update,\
+                     inspect web,image pull web,image inspect web,volume create data";
+        for line in lines.split(',') {
+            let text = refusal(&format!("sampan {line}"));
+            let has_advice =
+                text.matches("`sampan ").count() > 1 || text.contains("registries.yaml");
+            assert!(
+                has_advice && !text.contains("See `sampan"),
+                "{line}: {text}"
+            );
+        }
     }
 
     #[test]

@@ -42,23 +42,28 @@ pub(crate) fn advice_for(word: &str) -> Option<String> {
         "logs" => "For an app, run `sampan compose logs` or `sampan kubectl logs POD`. For Sampan itself, run `journalctl -u sampan`.".to_owned(),
         "start" | "stop" | "restart" => format!("For an app, run `sampan compose {word}`. For Sampan itself, run `sudo systemctl {word} sampan`."),
         "up" | "down" | "exec" | "run" | "pull" => format!("Run `sampan compose {word}` in the app's directory."),
-        "get" | "apply" | "describe" | "delete" | "top" | "attach" | "events" => format!("Run `sampan kubectl {word}`."),
+        "get" | "apply" | "describe" | "delete" | "top" | "attach" | "events" => {
+            format!("Run `sampan kubectl {word}`.")
+        }
         "ls" | "list" | "ps" | "stats" => "Run `sampan app list`.".to_owned(),
         "system" | "df" => "For disk use, run `sampan app list`, `sampan volume list` or `sampan image list`.".to_owned(),
         "images" => "Run `sampan image list`.".to_owned(),
         "load" | "build" => BUILD_ADVICE.to_owned(),
         "rm" | "remove" => "Run `sampan compose down` in the app's directory, which keeps all volumes.".to_owned(),
         "cp" => "Run `sampan kubectl cp`.".to_owned(),
-        "login" | "logout" => "Nodes pull with the credentials in their registries.yaml, or with a Pod's imagePullSecrets.".to_owned(),
+        "login" | "logout" => "Nodes pull with the credentials in their registries.yaml, or with a Pod's \
+         imagePullSecrets.".to_owned(),
         "kill" | "pause" => "Run `sampan compose stop` in the app's directory.".to_owned(),
         "unpause" => "Run `sampan compose start` in the app's directory.".to_owned(),
         "create" | "wait" => format!("Run `sampan compose up` in the app's directory, or `sampan kubectl {word}`."),
         "container" | "port" => "Run `sampan app list`, or `sampan compose ps` in the app's directory.".to_owned(),
-        "network" => "Each project's networks are in its Compose file. `sampan app list` shows the addresses.".to_owned(),
+        "network" => "Each project's networks are in its Compose file. `sampan app list` shows the \
+         addresses.".to_owned(),
         "info" => "Run `sampan status`.".to_owned(),
         "update" => "For apps, run `sampan app updates`. For Sampan itself, see `sampan upgrade --help`.".to_owned(),
         "rmi" | "prune" => PRUNE_ADVICE.to_owned(),
-        "commit" | "export" | "history" | "push" | "save" | "search" | "tag" => format!("Use Docker itself for that. {BUILD_ADVICE}"),
+        "commit" | "export" | "history" | "push" | "save" | "search" | "tag" => format!("Use Docker itself for that. \
+         {BUILD_ADVICE}"),
         "helm" => "Run Helm itself, with the kubeconfig that `sampan kubeconfig` prints.".to_owned(),
         _ => return None,
     })
@@ -102,7 +107,8 @@ pub(crate) fn with_advice(error: clap::Error, parent: &str) -> clap::Error {
     if parent == "inspect" && argument.is_some_and(|argument| !argument.starts_with('-')) {
         return clap::Error::raw(
             ErrorKind::InvalidSubcommand,
-            "`sampan inspect` writes a support bundle. For an app, run `sampan why NAME` or `sampan kubectl describe pod POD`.\n",
+            "`sampan inspect` writes a support bundle. For an app, run `sampan why NAME` or \
+             `sampan kubectl describe pod POD`.\n",
         );
     }
     let word = error
@@ -139,8 +145,8 @@ mod tests {
 
     #[test]
     fn dockers_ordinary_commands_point_to_one_of_ours() {
-        let lines = "kill web,rmi web,info,network ls,container ls,events,save web,tag a b,push web,prune,logout,update,\
-                     inspect web,image pull web,image inspect web,volume create data";
+        let lines = "kill web,rmi web,info,network ls,container ls,events,save web,tag a b,push web,\
+                     prune,logout,update,inspect web,image pull web,image inspect web,volume create data";
         for line in lines.split(',') {
             let text = refusal(&format!("sampan {line}"));
             let has_advice =

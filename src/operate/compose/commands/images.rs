@@ -66,7 +66,8 @@ impl Session {
                     lost => {
                         failures.extend(lost.err().map(|error| error.to_string()));
                         failures.push(format!(
-                            "{image}: not pulled, because node {node} has lost the project's version, which may be a local build. `{}` builds it again, and `{}` takes the registry's image",
+                            "{image}: not pulled, because node {node} has lost the project's version, which may be a \
+                             local build. `{}` builds it again, and `{}` takes the registry's image",
                             command!("sampan compose up --build"),
                             command!("sampan compose up --pull always")
                         ));

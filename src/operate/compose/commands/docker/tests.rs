@@ -205,7 +205,8 @@ fn a_digest_that_is_the_id_does_not_tell_a_pull_from_a_build() {
         (Some("web@sha256:1"), "sha256:3", "", Origin::Built),
     ] {
         let labels = json!({"com.docker.compose.project": built_for});
-        let image = json!({"Id": "sha256:1", "RepoDigests": Vec::from_iter(digest), "ParentId": parent, "Labels": labels});
+        let image = json!({"Id": "sha256:1", "RepoDigests": Vec::from_iter(digest),
+            "ParentId": parent, "Labels": labels});
         assert_eq!(origin(&image, "app"), expected, "{image}");
     }
 }

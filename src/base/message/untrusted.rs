@@ -4,6 +4,8 @@ use std::fmt;
 
 use sampan_util::text::bounded;
 
+use crate::{Command, Style};
+
 /// As long as the longest path, so that no valid value is cut.
 pub(crate) const MAX_BYTES: usize = 4096;
 
@@ -26,12 +28,29 @@ impl<'a> Untrusted<'a> {
         }
     }
 
-    /// A message from one of our nodes, of any version. It may offer a command of its own.
+    /// A message from one of our nodes, of any version. It may offer a command of its own, which is shown as the reader types it.
     pub fn from_node(text: &'a str) -> Self {
         Self {
             text,
             keeps_backquotes: true,
         }
+    }
+
+    /// The line to show to a reader of this style.
+    pub fn render(self, style: &Style) -> String {
+        let line = bounded(self.text, MAX_BYTES);
+        if !self.keeps_backquotes {
+            return line.replace('`', "'");
+        }
+        // Nodes store their commands in the plain style, between backquotes.
+        let parts = line.split('`').enumerate().map(|(index, part)| {
+            let is_ours = part.starts_with("sampan ") || part.starts_with("kubectl ");
+            match index % 2 == 1 && is_ours {
+                true => Command::stored(part).render(style),
+                false => part.to_owned(),
+            }
+        });
+        Vec::from_iter(parts).join("`")
     }
 }
 
@@ -40,18 +59,23 @@ impl fmt::Display for Untrusted<'_> {
         if out.alternate() {
             return out.write_str(self.text);
         }
-        let line = bounded(self.text, MAX_BYTES);
-        if self.keeps_backquotes {
-            out.pad(&line)
-        } else {
-            out.pad(&line.replace('`', "'"))
-        }
+        out.pad(&self.render(&Style::current()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_nodes_command_is_typed_as_the_readers_are() {
+        let text = "sampan lacks `x`; see `sampan volume list`, or `sudo sampan why`";
+        assert_eq!(Untrusted::from_node(text).render(&Style::PLAIN), text);
+        assert_eq!(
+            Untrusted::from_node(text).render(&Style::SERVER),
+            "sampan lacks `x`; see `sudo sampan volume list`, or `sudo sampan why`"
+        );
+    }
 
     #[test]
     fn it_forges_no_line_and_no_command() {

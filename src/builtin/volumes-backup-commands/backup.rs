@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use sampan_client::{Client, ObjectKey};
-use sampan_message::{Title, command};
+use sampan_message::{Title, Untrusted, command};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::task::{Action, Captured, Outcome};
@@ -108,9 +108,9 @@ pub(super) async fn capture(
         captured.snapshot.packed_record = std::mem::take(&mut captured.record);
     }
     record(client, node, &names(volumes), &outcome).await?;
-    outcome
-        .error
-        .map_or(Ok(outcome.captured), |error| Err(anyhow::anyhow!(error)))
+    outcome.error.map_or(Ok(outcome.captured), |error| {
+        Err(anyhow::anyhow!("{}", Untrusted::from_node(&error)))
+    })
 }
 
 /// Otherwise the loss of the node would bring back the state that the restore has just undone.

@@ -8,6 +8,7 @@ use k8s_openapi::jiff::Timestamp;
 use parking_lot::Mutex;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Waiter};
+use sampan_message::Untrusted;
 use sampan_volumes_backup_core::plan::source::Source;
 use sampan_volumes_backup_core::task::{self, Action, Damage, Destination, Outcome};
 use sampan_volumes_backup_core::update::record::ImageRecord;
@@ -33,7 +34,7 @@ pub enum TaskError {
     #[error("another command has taken over")]
     TakenOver,
     /// In the node's words.
-    #[error("{0}")]
+    #[error("{}", Untrusted::from_node(.0))]
     Failed(String),
     #[error("the node reports no updates")]
     NoHistory,

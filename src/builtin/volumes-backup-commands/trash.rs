@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_client::{Client, ObjectKey, Waiter};
-use sampan_message::{Title, command};
+use sampan_message::{Title, Untrusted, command};
 use sampan_volumes::claim_name;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use sampan_volumes_backup_core::Volume;
@@ -49,6 +49,7 @@ pub(super) async fn copies_in_trash(
             .await
             .unwrap_or_else(|error| Outcome::failed(format!("{error:#}")));
         if let Some(error) = outcome.error {
+            let error = Untrusted::from_node(&error);
             dialog.note(&format!("warning: the trash may hold more: {error}"));
             silent_nodes.push(node.clone());
         }

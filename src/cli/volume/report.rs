@@ -1,7 +1,7 @@
 //! How volumes and their backups are shown.
 
 use jiff::Timestamp;
-use sampan_message::{Title, command};
+use sampan_message::{Title, Untrusted, command};
 use sampan_types::backup::{ClusterJob, Consistency, Status};
 use sampan_types::inventory::UnusedVolume;
 use sampan_util::text::is_unprintable;
@@ -29,7 +29,9 @@ fn last_success(status: &Status) -> String {
 /// With `FAILED` at its start if it needs attention.
 fn state(volume: &Volume, frequency: Frequency) -> String {
     let status = volume.status();
-    let text = match (volume.hold(), status.error, status.warning) {
+    let [error, warning] =
+        [&status.error, &status.warning].map(|text| text.as_deref().map(Untrusted::from_node));
+    let text = match (volume.hold(), error, warning) {
         (Some(reason), ..) => format!("held: {reason}"),
         (_, Some(error), _) if volume.awaits_recovery() => format!("FAILED to restore: {error}"),
         _ if volume.awaits_recovery() => format!("waiting to be restored on node {}", volume.node),
@@ -230,7 +232,7 @@ pub(crate) fn status_lines(
         Some(format!(
             "backup: FAILED: {}: {}",
             job.description(),
-            config.status(job).error?
+            Untrusted::from_node(&config.status(job).error?)
         ))
     };
     let mut lines = Vec::from_iter(ClusterJob::ALL.into_iter().filter_map(failed));

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use sampan_api::json::Json as _;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, ObjectKey, Resource as _, Waiter};
-use sampan_message::command;
+use sampan_message::{Untrusted, command};
 use sampan_types::backup::{RECOVER_IN_USE, RECOVER_LATEST, Status};
 use sampan_types::keys;
 use sampan_volumes_backup_core::plan::namespace::SavedObject;
@@ -75,12 +75,13 @@ pub(super) async fn await_recovery(
             let path = volume.path.display();
             let status = volume.status();
             let node = client.get_opt::<Node>(None, &volume.node).await?;
-            match (volume.recovery(), &status.error) {
+            let error = status.error.as_deref().map(Untrusted::from_node);
+            match (volume.recovery(), error) {
                 (None, _) => report(dialog, &volume, &status),
                 (Some(RECOVER_IN_USE), error) => dialog.note(&format!(
                     "warning: {path} has files, and is kept. Its backups are paused: {}",
                     error
-                        .clone()
+                        .map(|error| error.to_string())
                         .unwrap_or_else(|| format!("see `{}`", command!("sampan volume list")))
                 )),
                 (Some(_), Some(error)) => {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::{Client, Waiter};
-use sampan_message::command;
+use sampan_message::{Untrusted, command};
 use sampan_types::backup::{ClusterJob, NAME};
 use sampan_volumes_backup_repository::NAMESPACE;
 use sampan_volumes_backup_repository::config::{BACKUP_REQUEST, Config, SERVED_REQUEST};
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 pub(crate) enum BackupError {
     #[error(transparent)]
     Api(#[from] sampan_client::Error),
-    #[error("{0}")]
+    #[error("{}", Untrusted::from_node(.0))]
     Failed(String),
     #[error("it has not finished within two minutes")]
     TimedOut,

@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch, optional};
+use sampan_message::Untrusted;
 use sampan_types::backup::NewerSnapshot;
 use sampan_types::inventory::DirectoryPosition;
 use sampan_types::keys::{VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
-use sampan_util::text::one_line;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -91,7 +91,7 @@ impl fmt::Display for SomePaths {
         let names = self
             .first
             .iter()
-            .map(|path| one_line(&path.to_string_lossy()));
+            .map(|path| Untrusted::new(&path.to_string_lossy()).to_string());
         out.write_str(&Vec::from_iter(names).join(", "))?;
         match self.count.saturating_sub(self.first.len()) {
             0 => Ok(()),
@@ -407,6 +407,9 @@ impl Action {
 #[serde(default)]
 pub struct Progress {
     pub phase: String,
+    /// The `NAMESPACE/NAME` of the claim that the phase works on. Before version 0.8, it was part of the phase.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
     /// In bytes.
     pub done: u64,
     /// 0 if unknown.

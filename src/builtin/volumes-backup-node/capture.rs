@@ -515,7 +515,7 @@ impl Capture<'_> {
     ) -> Result<Snapshot, restic::Error> {
         self.restic
             .control
-            .begin(format!("uploading {}", snapshot.host), snapshot.bytes);
+            .begin_transfer("uploading", &snapshot.host, snapshot.bytes);
         let [host, tags] = snapshot.arguments();
         let excludes = stage.excludes.arguments(&work.canonicalize()?.join(DATA));
         let mut arguments = vec![

@@ -435,7 +435,7 @@ fn download(
     }
     restic
         .control
-        .begin(format!("downloading {}", snapshot.host), needed);
+        .begin_transfer("downloading", &snapshot.host, needed);
 
     let wanted = extent
         .path

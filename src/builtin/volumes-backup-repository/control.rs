@@ -35,6 +35,16 @@ impl Control {
         let phase = phase.into();
         *self.0.1.lock() = Progress {
             phase,
+            total,
+            ..Progress::default()
+        };
+    }
+
+    /// Begins a phase such as `uploading`, for the claim with this `NAMESPACE/NAME`.
+    pub fn begin_transfer(&self, phase: &str, claim: &str, total: u64) {
+        *self.0.1.lock() = Progress {
+            phase: phase.to_owned(),
+            claim: Some(claim.to_owned()),
             done: 0,
             total,
         };

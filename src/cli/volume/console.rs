@@ -4,9 +4,8 @@ use std::io::{IsTerminal as _, Write as _};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use sampan_message::Title;
+use sampan_message::{Title, Untrusted};
 use sampan_types::backup::Consistency;
-use sampan_util::text::is_unprintable;
 use sampan_volumes_backup_commands::Console;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::task::Progress;
@@ -50,18 +49,16 @@ impl Terminal {
     }
 }
 
-/// A phase for the owner. Nodes of every release report a transfer as a verb and the claim's `NAMESPACE/NAME`, and know no titles.
-fn phase_text(phase: &str) -> String {
-    match phase.split_once(' ') {
-        Some((verb @ ("uploading" | "downloading"), key)) if key.contains('/') => {
-            format!("{verb} {}", Title::of_key(key))
-        }
-        _ => phase.to_owned(),
+fn phase_text(Progress { phase, claim, .. }: &Progress) -> String {
+    let phase = Untrusted::from_node(phase);
+    match claim {
+        Some(claim) => format!("{phase} {}", Title::of_key(claim)),
+        None => phase.to_string(),
     }
 }
 
-fn bar(Progress { phase, done, total }: &Progress) -> String {
-    let phase = phase_text(phase);
+fn bar(progress @ Progress { done, total, .. }: &Progress) -> String {
+    let phase = phase_text(progress);
     if *total == 0 {
         return phase;
     }
@@ -83,9 +80,8 @@ impl Console for Terminal {
         let line = if is_terminal {
             bar(progress)
         } else {
-            phase_text(&progress.phase)
-        }
-        .replace(is_unprintable, " ");
+            phase_text(progress)
+        };
         if std::mem::replace(&mut *self.shown.lock(), line.clone()) == line {
             return;
         }
@@ -146,18 +142,19 @@ mod tests {
     #[test]
     fn a_transfer_names_its_volume_by_the_title() {
         Title::of("transfer", "data-e79412").register("./data");
-        for (phase, expected) in [
-            (
-                "uploading transfer/data-e79412",
-                "uploading ./data (transfer)",
-            ),
-            (
-                "downloading other/data-e79412",
-                "downloading other/data-e79412",
-            ),
-            ("stopping Pods", "stopping Pods"),
-        ] {
-            assert_eq!(phase_text(phase), expected);
+        #[rustfmt::skip]
+        let cases = [
+            ("uploading", Some("transfer/data-e79412"), "uploading ./data (transfer)"),
+            ("downloading", Some("other/data-e79412"), "downloading other/data-e79412"),
+            ("uploading transfer/data-e79412\n", None, "uploading transfer/data-e79412 "),
+        ];
+        for (phase, claim, expected) in cases {
+            let progress = Progress {
+                phase: phase.to_owned(),
+                claim: claim.map(str::to_owned),
+                ..Progress::default()
+            };
+            assert_eq!(phase_text(&progress), expected);
         }
     }
 
@@ -168,6 +165,7 @@ mod tests {
                 phase: "up".into(),
                 done,
                 total: 4 << 20,
+                ..Progress::default()
             })
         };
         assert_eq!(

@@ -105,7 +105,7 @@ fn volumes<'a>(
     let resolve = |text: &String| match app
         .iter()
         .flat_map(|app| &app.claims)
-        .find(|(_, title)| *title == text)
+        .find(|(_, title)| **title == sampan_message::Untrusted::new(text).to_string())
     {
         Some((claim, _)) => Ok(claim.clone()),
         None => claim_or_directory(text),

@@ -6,10 +6,9 @@ use anyhow::Context as _;
 use jiff::Timestamp;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, ObjectKey};
-use sampan_message::{Title, command};
+use sampan_message::{Title, Untrusted, command};
 use sampan_types::app::AppKind;
 use sampan_types::keys;
-use sampan_util::text::one_line;
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Copies;
@@ -146,7 +145,7 @@ pub async fn targets(
                     let title = &app.claims[&key.name];
                     dialog.note(&format!(
                         "These parts of {title} are left out: {}",
-                        one_line(patterns)
+                        Untrusted::new(patterns)
                     ));
                 }
                 targets.push((key, found.map(|(volume, _)| volume.clone())));

@@ -6,9 +6,8 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use sampan_api::json::Json as _;
 use sampan_client::{ObjectKey, pod};
-use sampan_message::command;
+use sampan_message::{Untrusted, command};
 use sampan_types::keys;
-use sampan_util::text::one_line;
 use sampan_volumes::local_storage::is_ours;
 use sampan_volumes::static_volume::NotCovered;
 use sampan_volumes::{claim_name, static_volume};
@@ -94,7 +93,7 @@ pub(crate) fn written_host_paths(workload: &Value) -> impl Iterator<Item = Strin
         let is_written =
             mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true);
         (is_written && !is_system(path, volume.at("hostPath.type").as_str()))
-            .then(|| one_line(path))
+            .then(|| Untrusted::new(path).to_string())
     })
 }
 
@@ -114,8 +113,12 @@ pub(crate) fn unmounted_logs(workload: &Value) -> impl Iterator<Item = String> {
             let is_mounted = mounts
                 .iter()
                 .any(|other| log.starts_with(other.text("mountPath")));
-            (is_database && !is_mounted)
-                .then(|| format!("{} in the container", one_line(&log.to_string_lossy())))
+            (is_database && !is_mounted).then(|| {
+                format!(
+                    "{} in the container",
+                    Untrusted::new(&log.to_string_lossy())
+                )
+            })
         })
     })
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_client::{Client, HttpsTransport};
+use sampan_message::Untrusted;
 
 use sampan_images::update_check::{self, CheckOptions, CheckReport, LookupTransport};
 use sampan_kubelet::images::lookup::{LOOKUP_PATH, LookupRequest, LookupResponse};
@@ -150,7 +151,11 @@ fn describe(report: &CheckReport) -> Vec<String> {
     for (image, result) in &report.results {
         let app = title(&image.app);
         if !result.is_checked() {
-            unchecked.insert(format!("  {app}: {}: {}", image.name, result.reason));
+            unchecked.insert(format!(
+                "  {app}: {}: {}",
+                Untrusted::new(&image.name),
+                Untrusted::new(&result.reason)
+            ));
         }
         if let Some(command) = command_of(report, image, result) {
             let finding = match result.status {
@@ -169,7 +174,7 @@ fn describe(report: &CheckReport) -> Vec<String> {
     let mut lines = Vec::new();
     for (heading, [images, commands]) in &updates {
         let images = Vec::from_iter(images.iter().map(String::as_str)).join(", ");
-        lines.push(format!("{heading}: {images}"));
+        lines.push(format!("{heading}: {}", Untrusted::new(&images)));
         lines.extend(commands.iter().cloned());
         lines.push(String::new());
     }

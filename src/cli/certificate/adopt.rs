@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use jiff::Timestamp;
 use sampan_config::Settings;
 use sampan_issuer::adoption::{self, Candidate, Verdict};
-use sampan_util::text::is_unprintable;
+use sampan_message::Untrusted;
 
 use crate::backup::relative;
 use crate::options::local_command;
@@ -38,7 +38,7 @@ fn row(candidate: &Candidate, status: &str) -> [String; 4] {
     [
         candidate.key.to_string(),
         // A certificate may hold any text.
-        names.replace(is_unprintable, " "),
+        Untrusted::new(&names).to_string(),
         end.map_or_else(|| "-".to_owned(), |end| relative(end, Timestamp::now())),
         status.to_owned(),
     ]

@@ -1,7 +1,7 @@
 //! The table of `sampan compose ps`. Pure.
 
 use sampan_compose::commands::{ContainerRow, ContainerState};
-use sampan_util::text::one_line;
+use sampan_message::Untrusted;
 
 use crate::print;
 
@@ -33,7 +33,7 @@ pub(super) fn table(rows: Vec<ContainerRow>, is_whole: bool) -> Vec<String> {
             (state, "") => state.to_string(),
             (state, health) => format!("{state} ({health})"),
         };
-        table.push([
+        let cells = [
             row.name,
             row.service,
             row.image,
@@ -41,7 +41,8 @@ pub(super) fn table(rows: Vec<ContainerRow>, is_whole: bool) -> Vec<String> {
             row.restarts.to_string(),
             row.node,
             row.ports,
-        ]);
+        ];
+        table.push(cells.map(|cell| Untrusted::new(&cell).to_string()));
     }
     if is_whole {
         print::table(&table)
@@ -59,7 +60,7 @@ fn fitted(whole: Vec<[String; 7]>) -> Vec<[String; 6]> {
             .split(", ")
             .map(|port| port.strip_prefix("0.0.0.0:").unwrap_or(port).to_owned());
         let first = ports.next().unwrap_or_default();
-        table.push([service, image, status, restarts, node, first].map(|cell| one_line(&cell)));
+        table.push([service, image, status, restarts, node, first]);
         table.extend(ports.map(|port| ["", "", "", "", "", &port].map(str::to_owned)));
     }
 

@@ -6,8 +6,7 @@ use k8s_openapi::api::core::v1::Node;
 use sampan_client::client::target_of;
 use sampan_client::{Client, ListParams, ObjectKey};
 use sampan_kubelet::images::inspect::{PULL_PATH, PullPolicy, PullRequest, PullResponse};
-use sampan_message::command;
-use sampan_util::text::is_unprintable;
+use sampan_message::{Untrusted, command};
 use sampan_volumes_backup_core::random_id;
 use sampan_volumes_backup_core::update::undo::{UndoPlan, UpdateChoice};
 
@@ -79,7 +78,7 @@ async fn pull(client: &Client, dialog: &Dialog, node: &str, image: &str) -> anyh
             PullResponse::Pulling { .. } => dialog.phase("pulling the earlier image"),
             PullResponse::Absent => anyhow::bail!("it was removed; import it again"),
             PullResponse::Failed { message, .. } => {
-                anyhow::bail!("{}", message.replace(is_unprintable, " "))
+                anyhow::bail!("{}", Untrusted::new(&message))
             }
         }
     }

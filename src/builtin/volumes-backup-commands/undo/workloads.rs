@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use sampan_api::json::Json as _;
 use sampan_client::{Client, DeleteOptions, ListParams, Patch, Propagation};
+use sampan_message::Untrusted;
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::backup::PROTECTED;
 use sampan_util::text::bounded;
@@ -66,7 +67,9 @@ pub(super) fn prepare(
             .filter(|owner| !KINDS.contains(&owner.text("kind")))
         {
             let owner = format!("{} {}", owner.text("kind"), owner.text("name"));
-            return Err(UndoError::ForeignOwner(bounded(&owner, MAX_OWNER_BYTES)));
+            return Err(UndoError::ForeignOwner(
+                Untrusted::new(&bounded(&owner, MAX_OWNER_BYTES)).to_string(),
+            ));
         }
         if object["spec"]["paused"] == true {
             return Err(UndoError::Paused {

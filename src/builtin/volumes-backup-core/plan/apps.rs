@@ -20,7 +20,7 @@ pub struct AppContents {
     pub title: String,
     /// Each as `KIND/NAME`.
     pub workloads: BTreeSet<String>,
-    /// By their names: what the owner calls them. One that a workload names may have been deleted.
+    /// By their names: what the owner calls them, ready to be shown. One that a workload names may have been deleted.
     pub claims: BTreeMap<String, String>,
     /// The claims that a workload can write to.
     pub written: BTreeSet<String>,
@@ -118,13 +118,9 @@ impl AppContents {
 /// A claim belongs to the apps that mount it, and to the project or release that has created it.
 pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<AppContents> {
     let title = |claim: &Value| {
-        volume_title(
-            claim,
-            namespaces
-                .iter()
-                .find(|namespace| namespace.name() == claim.namespace())
-                .unwrap_or(&Value::Null),
-        )
+        let mut all = namespaces.iter();
+        let namespace = all.find(|namespace| namespace.name() == claim.namespace());
+        Untrusted::new(&volume_title(claim, namespace.unwrap_or(&Value::Null))).to_string()
     };
     let empty = |app: &App| AppContents::empty(app, namespaces);
     let mut apps = BTreeMap::new();

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
 use sampan_client::ObjectKey;
+use sampan_message::Untrusted;
 use sampan_types::app::{App, workload_of};
-use sampan_util::text::is_unprintable;
 use serde_json::Value;
 
 use crate::overlap::Overlap;
@@ -111,10 +111,8 @@ impl VolumeUser {
             (true, false, true) => "only reads it, and is stopped meanwhile",
             (true, false, false) => "only reads it, and does not run now",
         };
-        Some(
-            format!("{} is used by {app}, which {effect}.", path.display())
-                .replace(is_unprintable, " "),
-        )
+        let line = format!("{} is used by {app}, which {effect}.", path.display());
+        Some(Untrusted::new(&line).to_string())
     }
 }
 

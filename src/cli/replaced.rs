@@ -17,11 +17,14 @@ use sampan_types::inventory::Inventory;
 use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::inventory;
 use sampan_volumes::local_storage::trash::Trash;
+use sampan_volumes_backup_commands::{Cluster, Dialog};
+use sampan_volumes_backup_core::plan::apps::AppContents;
 use serde_json::{Value, json};
 
 use crate::format;
 use crate::options::{Installation, local_command};
 use crate::status::ClientConfig;
+use crate::volume::console::Terminal;
 use crate::{confirm, connection, print};
 
 const PATHS: &str = "PATH";
@@ -102,9 +105,14 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     } else if !is_json && errors.is_empty() && !matches.contains_id(PATHS) {
         print::say("No replaced data was found on this machine.");
     }
+    let apps = match copies.is_empty() {
+        true => Vec::new(),
+        false => apps(settings).unwrap_or_default(),
+    };
     expiring::list(
         objects.as_mut(),
         &copies,
+        &apps,
         (!matches.contains_id(PATHS)).then(|| Trash::new(&agent_dir)),
     );
     if let Some(objects) = objects {
@@ -271,6 +279,16 @@ fn cluster_volumes(settings: &Settings) -> Option<ClusterVolumes> {
         ))
     };
     request(config, ClusterVolumes::read).map_err(warn).ok()
+}
+
+/// Only a server may list them.
+fn apps(settings: &Settings) -> anyhow::Result<Vec<AppContents>> {
+    connection::block_on(async {
+        let client = Client::new(Arc::new(connection::admin(settings, "replaced")?));
+        let dialog = Dialog::new(Arc::new(Terminal::new(false)));
+        let cluster = Cluster::new(client, settings.clone(), dialog);
+        Ok(tokio::time::timeout(API_TIMEOUT, cluster.apps("")).await??)
+    })
 }
 
 fn request<T>(

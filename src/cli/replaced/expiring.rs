@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use sampan_message::{Command, command};
 use sampan_util::text::is_unprintable;
 use sampan_volumes::local_storage::trash::Trash;
+use sampan_volumes_backup_core::plan::apps::AppContents;
 use sampan_volumes_backup_node::local_copy::{LocalCopy, Upload};
 use serde_json::{Value, json};
 
@@ -18,10 +19,26 @@ pub(super) fn update_copies(agent_dir: &Path) -> anyhow::Result<Vec<LocalCopy>> 
     Ok(copies)
 }
 
+/// The undo of the app that has the claim `NAMESPACE/NAME`, or else the command that shows which app that is.
+fn way_back(claim: &str, run: &str, apps: &[AppContents]) -> Command {
+    let (namespace, claim) = claim.split_once('/').unwrap_or_default();
+    let mut apps = apps.iter().filter(|found| found.app.namespace == namespace);
+    match apps.find(|found| found.written.contains(claim)) {
+        Some(found) => {
+            let undo = command!("sampan app undo").about(namespace, &found.app.name);
+            command!(undo; "--before {}", format!("{run:.8}"))
+        }
+        None => {
+            command!("sampan app list -n {}", namespace).comment("on a server; then undo the app")
+        }
+    }
+}
+
 /// Prints a table of them, if there are any, or fills `objects`.
 pub(super) fn list(
     mut objects: Option<&mut Vec<Value>>,
     copies: &[LocalCopy],
+    apps: &[AppContents],
     trash: Option<Trash>,
 ) {
     let mut rows = vec![["KIND", "AGE", "PATH", "STATUS", "WAY BACK"].map(String::from)];
@@ -45,7 +62,6 @@ pub(super) fn list(
         ..
     } in copies
     {
-        let (namespace, _) = snapshot.host.split_once('/').unwrap_or_default();
         let status = if *upload == Upload::Done {
             "uploaded"
         } else {
@@ -59,11 +75,7 @@ pub(super) fn list(
                 "{}, {status}",
                 crate::backup::size(snapshot.allocated_bytes)
             ),
-            command!(
-                "sampan app undo APP -n {} --before {}",
-                namespace,
-                format!("{:.8}", snapshot.run)
-            ),
+            way_back(&snapshot.host, &snapshot.run, apps),
         );
     }
     for entry in trash.iter().flat_map(Trash::list) {

@@ -97,7 +97,7 @@ fn a_project_is_restored_without_a_trace_or_its_shared_directory(host: &Host) {
     assert_eq!(host.run("", "ls -A player/data"), "records");
     assert_has(
         &host.run("", "sampan replaced"),
-        &["WAY BACK", "player/.sampan-backup"],
+        &["WAY BACK", "player/.sampan-backup", "sampan app undo "],
     );
 }
 

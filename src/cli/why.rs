@@ -1,5 +1,7 @@
 //! `sampan why`: names the first broken layer behind an object, or behind all that are unhealthy.
 
+use std::collections::BTreeSet;
+
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use sampan_diagnose::kind::SubjectError;
 use sampan_diagnose::report::Finding;
@@ -98,8 +100,7 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
         .is_some_and(|format| format == "json");
     let show = |text: &dyn std::fmt::Display, json: serde_json::Value| match is_json {
         true => print::say(format_args!("{json:#}")),
-        false if print::is_terminal() => colour::say(format_args!("{text:#}")),
-        false => print::say(text),
+        false => say(text),
     };
     let namespace = matches.get_one::<String>(NAMESPACE);
     let words = matches.get_many::<String>(OBJECT);
@@ -140,6 +141,13 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
                 None => access.source,
             };
             let overview = source.overview(namespace.map_or("", |one| one)).await;
+            // JSON stays one object, in which each problem names its namespace.
+            if let Some(name) = app.as_ref().filter(|_| !is_json) {
+                let namespaces = overview.namespaces_of(name);
+                if namespaces.len() > 1 {
+                    return Ok(explain_namesakes(&source, name, &namespaces).await);
+                }
+            }
             let selected = match &app {
                 Some(name) => overview.of_app(name),
                 None => Some(overview),
@@ -157,6 +165,27 @@ async fn explain(matches: &ArgMatches) -> anyhow::Result<bool> {
     };
     show(&diagnosis, json!(diagnosis.finding));
     Ok(!diagnosis.fails())
+}
+
+/// Gives the app of each namespace its own verdict. Returns whether all are healthy.
+async fn explain_namesakes(source: &Source, name: &str, namespaces: &BTreeSet<String>) -> bool {
+    let mut is_healthy = true;
+    for (index, namespace) in namespaces.iter().enumerate() {
+        if let Some(overview) = source.overview(namespace).await.of_app(name) {
+            let gap = if index == 0 { "" } else { "\n" };
+            print::say(format_args!("{gap}{name}, in namespace {namespace}:"));
+            say(&overview);
+            is_healthy &= overview.is_healthy();
+        }
+    }
+    is_healthy
+}
+
+fn say(text: &dyn std::fmt::Display) {
+    match print::is_terminal() {
+        true => colour::say(format_args!("{text:#}")),
+        false => print::say(text),
+    }
 }
 
 fn no_access(error: &anyhow::Error) -> Finding {

@@ -1,5 +1,7 @@
 //! The state of each app, which is what an owner thinks in: a workload, whatever its Pods are called.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +56,19 @@ pub enum Recovery {
     Unproven,
 }
 
+impl App {
+    fn is_called(&self, name: &str) -> bool {
+        self.name == name || self.subject.name == name
+    }
+}
+
 impl Overview {
+    /// The namespaces that have an app of this name. Each such app is one of its own.
+    pub fn namespaces_of(&self, name: &str) -> BTreeSet<String> {
+        let apps = self.list.apps.iter().filter(|app| app.is_called(name));
+        apps.map(|app| app.subject.namespace.clone()).collect()
+    }
+
     /// The part about the apps and objects of this name. `None` if there are none; all of it if the cluster cannot tell.
     pub fn of_app(mut self, name: &str) -> Option<Self> {
         if !self.list.is_complete {
@@ -67,7 +81,7 @@ impl Overview {
             return Some(self);
         }
         let apps = &mut self.list.apps;
-        apps.retain(|app| app.name == name || app.subject.name == name);
+        apps.retain(|app| app.is_called(name));
         let is_own = |subject: &Subject| {
             subject.name == name || apps.iter().any(|app| app.subject == *subject)
         };

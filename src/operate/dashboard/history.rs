@@ -183,6 +183,7 @@ impl AppHistory {
 impl Incident {
     fn new(problem: &Problem, from: i64) -> Self {
         let cause = &problem.cause[..problem.cause.floor_char_boundary(MAX_CAUSE_BYTES)];
+        let cause = sampan_diagnose::without_cut_command(cause);
         let affects = problem.affects.iter().take(MAX_AFFECTS);
         Self {
             key: problem.key.clone(),

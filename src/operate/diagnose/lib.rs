@@ -23,6 +23,7 @@ pub mod report;
 mod rules;
 #[cfg(test)]
 mod tests;
+mod text;
 mod url;
 pub mod web;
 
@@ -32,4 +33,5 @@ pub use in_process::ServerRoutes;
 pub use kind::{Kind, Subject};
 pub use report::{Diagnosis, Layer, Overview};
 pub use rules::requests::is_remote;
+pub use text::without_cut_command;
 pub use url::Url;

@@ -197,7 +197,7 @@ impl<'a> Reader<'a> {
         let gaps = self.gaps.borrow();
         let unread = gaps.keys().map(Query::to_string);
         let all = unread.chain(self.unchecked.borrow().clone());
-        all.map(|what| crate::report::one_line(&what)).collect()
+        all.map(|what| crate::text::show(&what)).collect()
     }
 
     /// An overview is only as complete as the diagnoses in it, which report their own required facts.

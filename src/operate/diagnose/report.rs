@@ -3,18 +3,14 @@
 use std::fmt::{self, Write as _};
 
 use sampan_message::Command;
-use sampan_util::text::is_unprintable;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::json::Json;
-use crate::kind::{Subject, SubjectError};
+use crate::kind::{Kind, Subject, SubjectError};
 use crate::problems::{ProblemList, Severity};
+use crate::text::{self, PRIVATE};
 use crate::web::PortCheck;
-
-const MAX_LINE: usize = 1000;
-/// Unicode's annotation marks, which are meant for internal use. They enclose [`private`] text until it is printed.
-const PRIVATE: [char; 2] = ['\u{fff9}', '\u{fffb}'];
 
 /// How many seconds a state may last before it is a problem: work that takes a moment, and a Deployment's default
 /// `progressDeadlineSeconds`.
@@ -84,7 +80,7 @@ pub struct Finding {
 }
 
 pub(crate) fn as_line<S: Serializer>(command: &Command, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&one_line(&command.to_string()))
+    serializer.serialize_str(&command.to_string())
 }
 
 /// How a finding enters the list of problems.
@@ -222,17 +218,19 @@ pub struct Diagnosis {
     pub url: Option<crate::Url>,
     /// The cause without the parts that must not leave the cluster.
     pub public_cause: String,
+    /// The same with its [values](crate::text), before it is shown.
+    pub(crate) public_text: String,
     /// The [key](crate::problems::Problem::key) of the problem that an overview lists it under.
     pub problem: Option<String>,
 }
 
 impl Diagnosis {
     pub fn new(subject: Option<Subject>, mut finding: Finding, chain: Vec<Step>) -> Self {
-        let public_cause = sentence(&redacted(&finding.cause));
-        finding.cause = sentence(&finding.cause.replace(PRIVATE, ""));
+        let public_text = redacted(&finding.cause);
+        finding.cause = sentence(&finding.cause);
 
         for line in &mut finding.evidence {
-            *line = one_line(line);
+            *line = text::show(line);
         }
         Self {
             subject,
@@ -240,9 +238,16 @@ impl Diagnosis {
             chain,
             is_partial: false,
             url: None,
-            public_cause,
+            public_cause: sentence(&public_text),
+            public_text,
             problem: None,
         }
+    }
+
+    /// The public cause, with apps in place of the Pods and Jobs that they have made.
+    pub(crate) fn cause_with_apps(&self, app_of: impl Fn(Kind, &str) -> Option<Subject>) -> String {
+        let line = text::show_with_apps(&self.public_text, app_of);
+        format!("{}.", clause(&line))
     }
 
     pub fn is_healthy(&self) -> bool {
@@ -293,23 +298,14 @@ fn redacted(text: &str) -> String {
     })
 }
 
-fn sentence(text: &str) -> String {
-    one_line(text.trim_end_matches(['.', ' ', '\n'])) + "."
+/// Without a full stop.
+fn clause(text: &str) -> &str {
+    text.trim_end_matches(['.', ' ', '\n'])
 }
 
-/// Messages and log lines come from workloads: they must not steer a terminal or fake a line of the report.
-pub(crate) fn one_line(text: &str) -> String {
-    let mut line = String::new();
-    for (index, character) in text.trim_end().chars().enumerate() {
-        match character {
-            _ if index == MAX_LINE => return line + "…",
-            _ if PRIVATE.contains(&character) => {}
-            '\n' | '\r' | '\t' => line.push(' '),
-            _ if is_unprintable(character) => line.extend(character.escape_unicode()),
-            _ => line.push(character),
-        }
-    }
-    line
+fn sentence(text: &str) -> String {
+    let line = text::show(text);
+    format!("{}.", clause(&line))
 }
 
 /// The alternate format is for people: without a problem, it drops the labels that scripts read.
@@ -348,7 +344,7 @@ impl fmt::Display for Diagnosis {
                 "  severity: only a remark, as this is intended or nothing uses it"
             )?;
         }
-        write!(out, "  next:     {}", one_line(&finding.next.to_string()))
+        write!(out, "  next:     {}", finding.next)
     }
 }
 

@@ -64,6 +64,7 @@ use crate::kind::{Kind, SUBJECTS, Subject};
 use crate::problems::Severity;
 use crate::reader::{Need, Outcome, Pending, Reader, Rule};
 use crate::report::{Diagnosis, Finding, Layer, Overview, QUICK_SECONDS};
+use crate::text::title;
 use crate::url::Url;
 
 fn rules_of(kind: Kind) -> &'static [Rule] {
@@ -410,8 +411,8 @@ fn finalizers(kind: Kind, object: &Value) -> Outcome {
         return Ok(None);
     }
     let cause = format!(
-        "{kind} {} is deleted, but the controller of its finalizer {} has not released it",
-        object.name(),
+        "{} is deleted, but the controller of its finalizer {} has not released it",
+        title(kind, object.name()),
         join(finalizers.iter().map(plain))
     );
     let finding = Finding::about(Layer::Controller, cause, kind, object);

@@ -8,6 +8,7 @@ use crate::json::Json;
 use crate::kind::{Kind, Subject};
 use crate::reader::{Need, Reader};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
+use crate::text::pod_title;
 use crate::web::record::{CONFIG_MAP, NAMESPACE, Record};
 use crate::web::{Answer, PortCheck, Verdict, WebPort};
 
@@ -189,9 +190,9 @@ fn finding(reader: &Reader<'_>, check: &PortCheck) -> Option<Finding> {
     let PortCheck { port, answer, .. } = check;
     let pod: &Value = reader.find(Kind::Pod, &port.workload.namespace, port.pods.first()?)?;
     let cause = format!(
-        "Port {} of Pod {} {answer}, although its container runs",
+        "Port {} of {} {answer}, although its container runs",
         port.title(),
-        pod.name()
+        pod_title(pod.name())
     );
     let finding = Finding::about(Layer::Service, cause, Kind::Pod, pod);
     let mut finding = container::with_log(reader, pod, port.number, finding);

@@ -10,6 +10,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::stored;
 
 /// All backups fail together for a fault of their repository. Any other failure is a problem of its own.
 fn key(error: &str, own: &str) -> String {
@@ -43,13 +44,16 @@ pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
         volume.annotation(keys::HOLD),
         volume.annotation(keys::RECOVER),
     ) {
-        (Some(reason), _) => format!("The volume of claim {name} is held: {reason}"),
+        (Some(reason), _) => format!("The volume of claim {name} is held: {}", stored(reason)),
         (None, Some(_)) => match status_of(claim, volume).and_then(|status| status.error) {
             None => format!(
                 "The volume of claim {name} waits to be restored on node {}",
                 volume.annotation(keys::VOLUME_NODE).unwrap_or_default()
             ),
-            Some(error) => format!("The volume of claim {name} cannot be restored: {error}"),
+            Some(error) => format!(
+                "The volume of claim {name} cannot be restored: {}",
+                stored(&error)
+            ),
         },
         (None, None) => return Ok(None),
     };
@@ -78,10 +82,15 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
             return Ok(None);
         }
         (None, Some(why)) => format!(
-            "The last snapshot of claim {} is live, not of one instant: {why}",
-            claim.name()
+            "The last snapshot of claim {} is live, not of one instant: {}",
+            claim.name(),
+            stored(why)
         ),
-        (Some(error), _) => format!("The backup of claim {} fails: {error}", claim.name()),
+        (Some(error), _) => format!(
+            "The backup of claim {} fails: {}",
+            claim.name(),
+            stored(error)
+        ),
     };
     let mut finding =
         Finding::new(Layer::Storage, cause, volume_command("backup", claim)).warning();
@@ -164,7 +173,11 @@ pub(super) fn failed_jobs(config: &Value) -> Vec<Finding> {
         let last = status
             .last_success
             .map_or("never".to_owned(), |time| time.to_string());
-        let finding = Finding::new(Layer::Storage, format!("{what} fails: {error}"), next);
+        let finding = Finding::new(
+            Layer::Storage,
+            format!("{what} fails: {}", stored(error)),
+            next,
+        );
         let finding = finding.keyed(key).warning();
         Some(finding.with(format!("last success: {last}")))
     };

@@ -9,6 +9,7 @@ use crate::json::Json;
 use crate::kind::check_name;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::offer;
 
 pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let Some(volume) = volume_of(reader, claim)? else {
@@ -23,8 +24,9 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let finding = match check_name(&newer.id) {
         Ok(id) => {
             let cause = format!(
-                "The volume of claim {name} may be older than its snapshot {id} of {:.0}, as after it was emptied or its disk was put back from an image. To keep the present data, run `{keep}`; or return to the snapshot",
-                newer.time
+                "The volume of claim {name} may be older than its snapshot {id} of {:.0}, as after it was emptied or its disk was put back from an image. To keep the present data, run {}; or return to the snapshot",
+                newer.time,
+                offer(keep)
             );
             let restore = command!(volume_command("restore", claim); "--snapshot {}", id);
             Finding::new(Layer::Storage, cause, restore)

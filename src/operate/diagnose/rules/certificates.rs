@@ -16,6 +16,7 @@ use crate::kind::Kind;
 use crate::probe::Certificate;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer, ROLLOUT_SECONDS};
+use crate::text::offer;
 
 const EXPIRY_WARNING_SECONDS: i64 = 7 * 86_400;
 
@@ -216,7 +217,7 @@ pub(super) fn served(
             reader.mark_unchecked(format!("whether browsers trust the certificate for {host} (this machine does not: its issuer {issuer} is private or self-signed, or the chain is incomplete)"));
         }
         if !is_trusted && issuer.contains(HOME_CA_NAME) && reader.url.is_some() {
-            reader.mark_unchecked(format!("whether your browser trusts the home CA, which has issued the certificate for {host} (this machine does not; see `{}`)", reader.typed("sampan certificate home-ca")));
+            reader.mark_unchecked(format!("whether your browser trusts the home CA, which has issued the certificate for {host} (this machine does not; see {})", offer(reader.typed("sampan certificate home-ca"))));
         }
         reader.note(summary);
         return None;

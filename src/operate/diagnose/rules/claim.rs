@@ -10,6 +10,7 @@ use crate::json::{Json, join, selects};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
+use crate::text::pod_title;
 
 const CLAIM: Kind = Kind::PersistentVolumeClaim;
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -106,9 +107,9 @@ fn deleted(reader: &Reader<'_>, claim: &Value) -> Outcome {
         true => ": a Pod that has finished counts too, so delete it or its Job",
         false => "",
     };
-    let users = join(users.into_iter().map(Json::name));
+    let users = join(users.into_iter().map(|user| pod_title(user.name())));
     let cause = format!(
-        "Claim {} is deleted, and stays only while Pod {users} uses it{remedy}",
+        "Claim {} is deleted, and stays only while {users} uses it{remedy}",
         claim.name()
     );
     Ok(Some(storage(claim, cause)))
@@ -349,8 +350,8 @@ pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
     for (name, is_ephemeral) in claim_names(pod) {
         let Some(claim) = reader.get(CLAIM, pod.namespace(), &name)? else {
             let cause = format!(
-                "Pod {} waits for the claim {}, which does not exist{}",
-                pod.name(),
+                "{} waits for the claim {}, which does not exist{}",
+                pod_title(pod.name()),
                 Untrusted::new(&name),
                 reader.elsewhere(CLAIM, pod.namespace(), &name)
             );
@@ -374,8 +375,8 @@ pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
         }
         if pod.has("spec.nodeName") && awaits_consumer(reader, claim) {
             let cause = format!(
-                "Claim {name} waits for the scheduler, which Pod {} bypasses with nodeName: use a nodeSelector",
-                pod.name()
+                "Claim {name} waits for the scheduler, which {} bypasses with nodeName: use a nodeSelector",
+                pod_title(pod.name())
             );
             return Ok(Some(storage(claim, cause)));
         }
@@ -402,8 +403,8 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
                 .into_iter()
                 .filter(|one| one.has("spec.nodeName") && !pod::is_finished(one));
             let cause = format!(
-                "Claim {name} is ReadWriteOncePod, and Pod {} already uses it; a Deployment needs the strategy Recreate",
-                join(users.map(Json::name))
+                "Claim {name} is ReadWriteOncePod, and {} already uses it; a Deployment needs the strategy Recreate",
+                join(users.map(|user| pod_title(user.name())))
             );
             return Ok(Some(storage(claim, cause).condition(refusal)));
         }
@@ -424,8 +425,8 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
         };
         let volume = claim.text("spec.volumeName");
         let cause = format!(
-            "The volume {volume} of claim {name}, which Pod {} uses, is on {location}",
-            pod.name()
+            "The volume {volume} of claim {name}, which {} uses, is on {location}",
+            pod_title(pod.name())
         );
         let next = match nodes[..] {
             [node] if node.at("spec.unschedulable") == true => {
@@ -442,8 +443,8 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(refusal.map(|refusal| {
         let claims = join(claim_names(pod).map(|one| one.0));
         let cause = format!(
-            "No node can provide the claim {claims} of Pod {}: {}",
-            pod.name(),
+            "No node can provide the claim {claims} of {}: {}",
+            pod_title(pod.name()),
             refusal.text("message")
         );
         Finding::new(Layer::Storage, cause, "kubectl get pv").condition(Some(refusal))

@@ -14,6 +14,7 @@ use crate::json::{Json, event_time, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader};
 use crate::report::{Finding, Layer, QUICK_SECONDS, ROLLOUT_SECONDS, private};
+use crate::text::{own, pod_title};
 
 /// Of the lines that are read, this many last ones count that are no frames of a stack trace.
 const LOG_LINES: usize = 10;
@@ -99,9 +100,9 @@ impl<'a> Container<'a> {
             "Container"
         };
         format!(
-            "{kind} {} of Pod {}",
+            "{kind} {} of {}",
             self.spec.text("name"),
-            self.pod.name()
+            pod_title(self.pod.name())
         )
     }
 
@@ -381,9 +382,15 @@ pub(super) fn image(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let error = format!("{message} {}", pulled.map_or("", |[_, error]| error));
     let known = foreign::recognize(Origin::ImagePull, &error.replace(image, ""));
     let (why, is_pull) = match container.waiting_reason() {
-        "InvalidImageName" => ("its name is invalid", false),
-        "ErrImageNeverPull" => ("it is not on the node, and imagePullPolicy is Never", false),
-        _ => (known.map_or(message, |(_, why)| why), true),
+        "InvalidImageName" => ("its name is invalid".to_owned(), false),
+        "ErrImageNeverPull" => (
+            "it is not on the node, and imagePullPolicy is Never".to_owned(),
+            false,
+        ),
+        _ => (
+            known.map_or_else(|| message.to_owned(), |(_, why)| own(why)),
+            true,
+        ),
     };
     let missing = is_pull.then(|| missing_pull_secret(reader, pod)).flatten();
     let image = Untrusted::new(image);
@@ -398,8 +405,8 @@ pub(super) fn image(reader: &Reader<'_>, pod: &Value) -> Outcome {
         None => Finding::new(
             Layer::Image,
             format!(
-                "Image {image} of Pod {} cannot be pulled: {why}{}",
-                pod.name(),
+                "Image {image} of {} cannot be pulled: {why}{}",
+                pod_title(pod.name()),
                 imported(reader, &container)
             ),
             kubectl("describe", Kind::Pod, pod),

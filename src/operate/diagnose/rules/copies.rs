@@ -16,6 +16,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader};
 use crate::report::Finding;
+use crate::text::offer;
 
 const MAX_SHOWN: usize = 4;
 
@@ -41,7 +42,10 @@ impl DataCopy {
     fn line(&self, reader: &Reader<'_>, claim: &str) -> String {
         let place = &self.place;
         let command = reader.typed(self.command.clone());
-        format!("earlier data of claim {claim} is {place}; `{command}` brings it back")
+        format!(
+            "earlier data of claim {claim} is {place}; {} brings it back",
+            offer(command)
+        )
     }
 }
 
@@ -163,8 +167,8 @@ pub(super) fn for_missing_claim(
     all.extend(of_deleted_volume(reader, namespace, name));
     if all.is_empty() && backup::config(reader).is_some_and(|config| config.has("data.policy")) {
         return finding.with(format!(
-            "the repository may have its data: `{}`",
-            snapshots_command(reader, namespace, name)
+            "the repository may have its data: {}",
+            offer(snapshots_command(reader, namespace, name))
         ));
     }
     advise(reader, finding, name, all)
@@ -228,9 +232,9 @@ fn mention_earlier_data(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec
     }
     if let Some(copy) = of_deleted_volume(reader, namespace, name) {
         reader.note(format!(
-            "earlier data of claim {name} is {}; see `{}`",
+            "earlier data of claim {name} is {}; see {}",
             copy.place,
-            snapshots_command(reader, namespace, name)
+            offer(snapshots_command(reader, namespace, name))
         ));
     }
     lost

@@ -11,6 +11,7 @@ use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer};
+use crate::text::title;
 
 /// A run that is due this long and has no Job was missed.
 const LATE_SECONDS: i64 = 30;
@@ -215,8 +216,8 @@ fn overlapping(reader: &Reader<'_>, cron: &Value) -> Outcome {
         .is_ok_and(|schedule| is_overdue(reader, cron, &schedule, 0));
     let what = match cron.text("spec.concurrencyPolicy") {
         "Forbid" if is_due => format!(
-            "skips its runs: Job {} is still running after {age} s, and concurrencyPolicy is Forbid; set activeDeadlineSeconds to end Jobs that hang",
-            oldest.name()
+            "skips its runs: {} is still running after {age} s, and concurrencyPolicy is Forbid; set activeDeadlineSeconds to end Jobs that hang",
+            title(Kind::Job, oldest.name())
         ),
         "Replace"
             if !cron.has("status.lastSuccessfulTime")

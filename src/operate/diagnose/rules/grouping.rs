@@ -314,32 +314,13 @@ impl<'a> Grouping<'_, 'a> {
         (is_upgrade && age < ROLLOUT_SECONDS) || (is_cut_off && age < REMOTE_OUTAGE_SECONDS)
     }
 
-    /// Puts the names of apps in place of the generated names of their Pods and Jobs.
-    fn name_apps(&self, diagnosis: &Diagnosis) -> String {
-        let mut text = diagnosis.public_cause.clone();
+    /// The cause with the names of apps, not the generated names of their Pods and Jobs.
+    fn cause(&self, diagnosis: &Diagnosis) -> String {
         let namespace = origin(diagnosis).map_or("", |origin| origin.namespace.as_str());
-        let kinds = [Kind::Pod, Kind::Job].into_iter();
-        for kind in kinds.filter(|_| !namespace.is_empty()) {
-            for object in self.reader.list_detail(kind, self.namespace) {
-                if object.namespace() != namespace || !text.contains(object.name()) {
-                    continue;
-                }
-                let app = self.owner(&Subject::of(kind, object));
-                if app.kind == kind || app.kind == Kind::StatefulSet {
-                    continue;
-                }
-                let (made, title) = (
-                    format!("{kind} {}", object.name()),
-                    format!("{} {}", app.kind, app.name),
-                );
-                text = text
-                    .replace(&format!("of {made}"), &format!("of {title}"))
-                    .replace(&format!("old {made}"), &format!("old {kind}"))
-                    .replace(&format!(" {made}"), &format!(" a {kind} of {title}"))
-                    .replace(&made, &format!("A {kind} of {title}"));
-            }
-        }
-        text
+        diagnosis.cause_with_apps(|kind, name| {
+            let app = self.owner(&Subject::named(kind, namespace, name));
+            (app.kind != kind && app.kind != Kind::StatefulSet).then_some(app)
+        })
     }
 
     /// The apps that clients cannot reach, for a cause in a Service or in a route with a single backend.
@@ -389,7 +370,7 @@ impl<'a> Grouping<'_, 'a> {
             key,
             severity,
             finding.layer,
-            self.name_apps(lead),
+            self.cause(lead),
             finding.next.clone(),
         );
         problem.is_symptom = finding.listing.is_symptom;

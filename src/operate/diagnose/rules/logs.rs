@@ -12,6 +12,7 @@ use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer, private};
+use crate::text::{offer, own, pod_title};
 
 const MAX_QUOTED_CHARS: usize = 240;
 /// The words in a variable's name are no longer.
@@ -182,8 +183,8 @@ pub(super) fn bypassed_dns(reader: &Reader<'_>, pod: &Value) -> Outcome {
         return Ok(None);
     }
     let why = format!(
-        "Pod {} has hostNetwork without dnsPolicy: ClusterFirstWithHostNet, so it cannot resolve",
-        pod.name()
+        "{} has hostNetwork without dnsPolicy: ClusterFirstWithHostNet, so it cannot resolve",
+        pod_title(pod.name())
     );
     reader.note(format!("{why} the names of Services"));
     for container in pod.list("spec.containers") {
@@ -370,7 +371,8 @@ impl<'r, 'a> LogLine<'r, 'a> {
             || self.container.has("securityContext.capabilities.drop")
         {
             return Some(format!(
-                "{user} has no access to {source}: allow it there, or set `user:` for service {service}"
+                "{user} has no access to {source}: allow it there, or set {} for service {service}",
+                own("`user:`")
             ));
         }
         // Through the service, this reaches the right files also in a volume that is replicated.
@@ -391,7 +393,10 @@ impl<'r, 'a> LogLine<'r, 'a> {
                 command!(chown.then(" $(", id.in_project(project)); "{}", path)
             }
         };
-        Some(format!("{user} cannot write to {source}. Run `{command}`"))
+        Some(format!(
+            "{user} cannot write to {source}. Run {}",
+            offer(command)
+        ))
     }
 
     fn read_only(&self) -> Option<String> {
@@ -473,7 +478,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
             let actual = pods.find(|one| one.name() == name)?.text("spec.subdomain");
             let mut services = self.reader.list_detail(Kind::Service, self.pod.namespace()).iter();
             let is_service = service != self.pod.namespace() && services.any(|one| one.name() == service);
-            (is_service && actual != service).then(|| format!("the subdomain of Pod {name}, which a StatefulSet takes from its serviceName, is {actual:?} and not {service:?}"))
+            (is_service && actual != service).then(|| format!("the subdomain of {}, which a StatefulSet takes from its serviceName, is {actual:?} and not {service:?}", pod_title(name)))
         })
     }
 
@@ -529,8 +534,8 @@ impl<'r, 'a> LogLine<'r, 'a> {
         {
             let offered = join(ports.iter().map(|one| one.int("port")));
             let cause = format!(
-                "Pod {} connects to port {port} of Service {}, which has only port {offered}",
-                self.pod.name(),
+                "{} connects to port {port} of Service {}, which has only port {offered}",
+                pod_title(self.pod.name()),
                 service.name()
             );
             return Some(Finding::about(

@@ -16,7 +16,8 @@ use crate::json::Json as _;
 use crate::kind::{Kind, Subject};
 use crate::problems::{Problem, Severity};
 use crate::reader::Reader;
-use crate::report::{Layer, one_line};
+use crate::report::Layer;
+use crate::text::{show, stored};
 
 /// A volume whose command has renewed its hold.
 pub(super) struct Maintenance<'a> {
@@ -65,11 +66,15 @@ impl Maintenance<'_> {
         let is_of_apps = !problem.affects.is_empty() && problem.affects.iter().all(is_stopped);
         let is_outage = problem.severity == Severity::Critical
             && ![Layer::Api, Layer::Store, Layer::Node].contains(&problem.layer);
-        let is_explained = (is_of_apps && is_outage) || problem.detail.contains(self.reason);
+        let reason = show(&stored(self.reason));
+        // A claim's cause has it from the volume, and a Pod's from an Event.
+        let is_quoted =
+            problem.detail.contains(&reason) || problem.detail.contains(&show(self.reason));
+        let is_explained = (is_of_apps && is_outage) || is_quoted;
         if !is_explained {
             return false;
         }
-        problem.cause = one_line(&format!("Maintenance: {}.", self.reason));
+        problem.cause = format!("Maintenance: {reason}.");
         problem.detail.clone_from(&problem.cause);
         problem.next = command!("sampan status");
         true

@@ -12,6 +12,7 @@ use crate::foreign::{self, Origin};
 use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::Reader;
+use crate::text::pod_title;
 
 /// Where well-known images keep their data.
 const DATA_DIRECTORIES: [(&str, &str); 6] = [
@@ -260,8 +261,8 @@ pub(super) fn unmounted_claim(pod: &Value) -> Option<String> {
         .iter()
         .find(|one| one.has("persistentVolumeClaim") && !is_mounted(one))?;
     Some(format!(
-        "no container of Pod {} mounts the claim {}, so nothing is stored in it",
-        pod.name(),
+        "no container of {} mounts the claim {}, so nothing is stored in it",
+        pod_title(pod.name()),
         volume.text("persistentVolumeClaim.claimName")
     ))
 }

@@ -17,6 +17,7 @@ use crate::kind::Kind;
 use crate::problems::{DISK_CHECK, INGRESS_PORTS_CHECK, MOUNTS_CHECK, check_key};
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
+use crate::text::{offer, stored};
 
 pub(super) const DISK_USAGE: &str = "sudo du -xh --max-depth=4 / | sort -h | tail -20";
 /// Kubelets renew their Lease four times in its duration, which is at least this long.
@@ -182,10 +183,7 @@ fn no_pod_range(reader: &Reader<'_>, node: &Value) -> Outcome {
         && others.any(|other| other.has("spec.podCIDR"));
     Ok((event.is_some() || is_left_out).then(|| {
         let name = node.name();
-        let cause = format!(
-            "Node {name} has no Pod range, as the cluster's range is used up: free one with `{}` for a node that is gone; more nodes need a cluster with a wider --cluster-cidr",
-            reader.typed("kubectl delete node NAME")
-        );
+        let cause = format!("Node {name} has no Pod range, as the cluster's range is used up: free one with {} for a node that is gone; more nodes need a cluster with a wider --cluster-cidr", offer(reader.typed("kubectl delete node NAME")));
         Finding::new(Layer::Node, cause, "kubectl get nodes -o custom-columns=NAME:.metadata.name,RANGE:.spec.podCIDR")
             .keyed(down_key(name))
             .condition(ready)
@@ -396,7 +394,7 @@ pub(super) fn disk_full(reader: &Reader<'_>, node: &Value) -> Outcome {
     if let Some([size]) =
         check_results(node).find_map(|result| checks::REPLACED_DATA.find(result.message))
     {
-        cause += &format!("; {}", checks::REPLACED_DATA.format([&size]));
+        cause += &format!("; {}", stored(&checks::REPLACED_DATA.format([&size])));
     }
     if capacity > 0 {
         cause += &format!("; it holds {}", join(consumers));
@@ -458,7 +456,11 @@ fn crosses_uplink(node: &Value, other: &Value) -> bool {
 pub(super) fn broken_path(reader: &Reader<'_>, node: &Value) -> Outcome {
     let fault = path_fault(reader, node, |other| !crosses_uplink(node, other))?;
     Ok(fault.map(|fault| {
-        let cause = format!("The pod network of node {} is broken: {fault}", node.name());
+        let cause = format!(
+            "The pod network of node {} is broken: {}",
+            node.name(),
+            stored(fault)
+        );
         let finding = finding(node, cause).keyed("pod-network");
         let checks = node.condition(checks::CONDITION);
         finding.condition(checks).since(None)
@@ -470,7 +472,10 @@ pub(super) fn no_path_to_site(reader: &Reader<'_>, node: &Value) -> Outcome {
     let fault = path_fault(reader, node, |other| crosses_uplink(node, other))?;
     Ok(fault.map(|fault| {
         let name = node.name();
-        let cause = format!("Node {name} has no Pod traffic with another site: {fault}");
+        let cause = format!(
+            "Node {name} has no Pod traffic with another site: {}",
+            stored(fault)
+        );
         finding(node, cause).intended()
     }))
 }
@@ -487,7 +492,7 @@ fn problems(node: &Value) -> impl Iterator<Item = CheckResult<'_>> {
 }
 
 pub(super) fn describe(result: CheckResult<'_>) -> String {
-    format!("{}: {}", result.check, result.message)
+    format!("{}: {}", result.check, stored(result.message))
 }
 
 fn unfit(node: &Value, problem: &str, condition: Option<&Value>) -> Finding {
@@ -504,7 +509,7 @@ pub(super) fn failed_check(node: &Value, result: CheckResult<'_>) -> Finding {
 pub(super) fn network_obstructed(_: &Reader<'_>, node: &Value) -> Outcome {
     let kinds = ["NetworkUnavailable", "PodNetworkObstructed"];
     if let Some(condition) = kinds.iter().find_map(|kind| node.holds(kind)) {
-        let finding = unfit(node, condition.text("message"), Some(condition));
+        let finding = unfit(node, &stored(condition.text("message")), Some(condition));
         return Ok(Some(
             finding.keyed(check_key(node.name(), checks::FIREWALL)),
         ));
@@ -517,7 +522,7 @@ fn failed_checks(_: &Reader<'_>, node: &Value) -> Outcome {
     let condition = node.holds(checks::CONDITION);
     Ok(condition.map(|condition| match problems(node).next() {
         Some(problem) => failed_check(node, problem),
-        None => unfit(node, condition.text("message"), Some(condition)),
+        None => unfit(node, &stored(condition.text("message")), Some(condition)),
     }))
 }
 
@@ -525,7 +530,11 @@ fn failed_checks(_: &Reader<'_>, node: &Value) -> Outcome {
 pub(super) fn doubt_by_checks(reader: &Reader<'_>, node: &Value, checks: &[&str]) {
     let results = check_results(node).filter(|one| checks.contains(&one.check));
     for result in results.filter(|_| reader.has_target()) {
-        reader.doubt(format!("node {} reports: {}", node.name(), result.message));
+        reader.doubt(format!(
+            "node {} reports: {}",
+            node.name(),
+            stored(result.message)
+        ));
     }
 }
 

@@ -22,6 +22,7 @@ use crate::kind::{Kind, SUBJECTS, Subject, WORKLOADS};
 use crate::problems::MOUNTS_CHECK;
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Finding, Layer};
+use crate::text::stored;
 
 const DAY: i64 = 86_400;
 /// A backup is overdue after its interval and half as much again, but at least this much more.
@@ -218,8 +219,11 @@ impl<'a> Outlook<'_, 'a> {
     fn expiry_notices(&mut self) {
         for notice in self.objects(Kind::ExpiringCertificate) {
             let spec = Notice::deserialize(&notice["spec"]).unwrap_or_default();
-            let mut finding =
-                Finding::new(Layer::Config, spec.message, Command::stored(&spec.command));
+            let mut finding = Finding::new(
+                Layer::Config,
+                stored(&spec.message),
+                Command::stored(&spec.command),
+            );
             if !spec.expired {
                 finding = finding.warning();
             }

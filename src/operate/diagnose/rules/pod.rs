@@ -17,6 +17,7 @@ use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
 use crate::reader::{Check, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS, private};
+use crate::text::pod_title;
 
 pub(super) const EVICTIONS: EventField = ("reason", "Evicted");
 const MOUNT_FAILURES: [&str; 3] = ["FailedMount", "FailedAttachVolume", "FailedMapVolume"];
@@ -117,8 +118,8 @@ pub(super) fn on_node(reader: &Reader<'_>, pod: &Value, check: Check) -> Outcome
     }
     let Some(node) = reader.get(Kind::Node, "", name)? else {
         let cause = format!(
-            "Pod {} is bound to node {name}, which does not exist",
-            pod.name()
+            "{} is bound to node {name}, which does not exist",
+            pod_title(pod.name())
         );
         let finding = Finding::new(Layer::Node, cause, "kubectl get nodes");
         return Ok(Some(finding.with(format!("spec.nodeName: {name}"))));
@@ -191,7 +192,7 @@ fn evicted(reader: &Reader<'_>, pod: &Value) -> Outcome {
         "Evicted" => (Layer::Node, "was evicted from"),
         _ => (Layer::Node, "was rejected or stopped by"),
     };
-    let cause = format!("Pod {name} {verb} node {node_name}: {message}");
+    let cause = format!("{} {verb} node {node_name}: {message}", pod_title(name));
     Ok(Some(Finding::new(layer, cause, describe(pod)).with(status)))
 }
 
@@ -211,14 +212,17 @@ fn terminating(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let finding = match late.unwrap_or_default() {
         late @ ..=0 => {
             let cause = format!(
-                "Pod {name} is deleted, and its containers have {} s left to stop",
+                "{} is deleted, and its containers have {} s left to stop",
+                pod_title(name),
                 -late
             );
             Finding::new(Layer::Container, cause, describe(pod))
         }
         late => {
-            let cause =
-                format!("Pod {name} is deleted, but its kubelet is {late} s late in removing it");
+            let cause = format!(
+                "{} is deleted, but its kubelet is {late} s late in removing it",
+                pod_title(name)
+            );
             Finding::new(
                 Layer::Node,
                 cause,
@@ -290,7 +294,10 @@ fn missing_volume_source(reader: &Reader<'_>, pod: &Value) -> Outcome {
             }
         };
         let name = Untrusted::new(name);
-        let cause = format!("{kind} {name}, which Pod {} mounts, {problem}", pod.name());
+        let cause = format!(
+            "{kind} {name}, which {} mounts, {problem}",
+            pod_title(pod.name())
+        );
         let next = command!(
             "kubectl get {} -n {}",
             kind.resource().plural,
@@ -358,20 +365,23 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
     if reader.facts.now - event_time(event) <= MOUNT_RETRY_SECONDS
         && super::maintenance::is_released(reader, pod, event)
     {
-        let cause = format!("Pod {} starts again after maintenance", pod.name());
+        let cause = format!("{} starts again after maintenance", pod_title(pod.name()));
         return Finding::new(Layer::Storage, cause, describe(pod)).grace(i64::MAX);
     }
     let message = event.text("message");
     let error = MOUNT_FAILED.find(message).map_or("", |[_, error]| error);
     if let Some([signer, reason]) = CERTIFICATE_PENDING.find(error.trim_matches(['[', ']'])) {
         let cause = format!(
-            "Pod {} waits for a certificate from signer {signer}: {reason}",
-            pod.name()
+            "{} waits for a certificate from signer {signer}: {reason}",
+            pod_title(pod.name())
         );
         return Finding::new(Layer::Config, cause, certificate_requests(pod)).event(Some(event));
     }
     if TRUST_BUNDLE_MISSING.is_in(error) {
-        let cause = format!("Pod {} waits for a trust bundle: {error}", pod.name());
+        let cause = format!(
+            "{} waits for a trust bundle: {error}",
+            pod_title(pod.name())
+        );
         let next = "kubectl get clustertrustbundles --show-labels";
         return Finding::new(Layer::Config, cause, next).event(Some(event));
     }
@@ -387,7 +397,10 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
         Layer::Storage
     };
     let why = logs::shielded(message);
-    let cause = format!("A volume of Pod {} cannot be mounted: {why}", pod.name());
+    let cause = format!(
+        "A volume of {} cannot be mounted: {why}",
+        pod_title(pod.name())
+    );
     let Some(path) = missing_directory(message) else {
         return Finding::new(layer, cause, describe(pod)).event(Some(event));
     };
@@ -417,7 +430,7 @@ fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
         .chain(of_sandbox);
     Ok(messages.find_map(|message| RUNTIME_LACKS.find(message)).map(|[runtime, feature, needed]| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
-        let cause = format!("Pod {name} requests {feature}, which needs at least {needed}; node {node} has {runtime}");
+        let cause = format!("{} requests {feature}, which needs at least {needed}; node {node} has {runtime}", pod_title(name));
         let next = command!("sudo sampan upgrade --runtime RELEASE   # on node {}, with a release that carries containerd", node);
         Finding::new(Layer::Node, cause, next)
     }))
@@ -427,7 +440,7 @@ fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
 fn impossible_limit(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let slip = awaits_sandbox(pod).then(|| units::of_memory_limits(pod));
     Ok(slip.flatten().map(|slip| {
-        let cause = format!("Pod {} cannot start: {slip}", pod.name());
+        let cause = format!("{} cannot start: {slip}", pod_title(pod.name()));
         Finding::new(Layer::Config, cause, describe(pod))
             .with(format!("phase {}", pod.text("status.phase")))
             .event(reader.event(pod, &["FailedCreatePodSandBox"]))
@@ -443,7 +456,8 @@ fn sandbox(reader: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(setup_failure(reader, pod, &reasons).map(|event| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
         let cause = format!(
-            "Node {node} cannot set up Pod {name}: {}",
+            "Node {node} cannot set up {}: {}",
+            pod_title(name),
             event.text("message")
         );
         Finding::new(Layer::Node, cause, node::check_there(node)).event(Some(event))
@@ -471,22 +485,26 @@ fn not_ready(reader: &Reader<'_>, pod: &Value) -> Outcome {
     };
     let (ended, running) = (in_state("terminated"), in_state("running"));
     let (layer, cause) = match gates.find(|gate| pod.holds(gate).is_none()) {
-        _ if is_finished(pod) => (Layer::Container, format!("Pod {name} has failed")),
+        _ if is_finished(pod) => (Layer::Container, format!("{} has failed", pod_title(name))),
         _ if !ended.is_empty() && !running.is_empty() => (
             Layer::Container,
             format!(
-                "Pod {name} does not complete: container {} has ended, but {} keeps running; a sidecar belongs in initContainers, with restartPolicy: Always",
+                "{} does not complete: container {} has ended, but {} keeps running; a sidecar belongs in initContainers, with restartPolicy: Always",
+                pod_title(name),
                 join(ended),
                 join(running)
             ),
         ),
         Some(gate) => (
             Layer::Probe,
-            format!("Pod {name} is not ready: nothing has set its readiness gate {gate}"),
+            format!(
+                "{} is not ready: nothing has set its readiness gate {gate}",
+                pod_title(name)
+            ),
         ),
         None => (
             Layer::Probe,
-            format!("Pod {name} runs but is not ready yet"),
+            format!("{} runs but is not ready yet", pod_title(name)),
         ),
     };
     let mut finding = Finding::new(layer, cause, describe(pod));

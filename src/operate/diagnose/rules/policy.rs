@@ -16,6 +16,7 @@ use crate::json::{Json, join};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::{offer, pod_title};
 
 fn labels(object: &Value) -> &LabelMap {
     static NONE: std::sync::LazyLock<LabelMap> = std::sync::LazyLock::new(LabelMap::new);
@@ -197,9 +198,9 @@ pub(super) fn dns_denied(reader: &Reader<'_>, pod: &Value) -> Outcome {
         return Ok(None);
     }
     let cause = format!(
-        "NetworkPolicy {} blocks Pod {} from cluster DNS: no egress rule allows UDP port 53 to k8s-app=kube-dns in kube-system",
+        "NetworkPolicy {} blocks {} from cluster DNS: no egress rule allows UDP port 53 to k8s-app=kube-dns in kube-system",
         join(isolation.names()),
-        pod.name()
+        pod_title(pod.name())
     );
     denied(reader, pod, &isolation, Direction::Egress, cause)
 }
@@ -227,10 +228,10 @@ pub(super) fn client_blocked(reader: &Reader<'_>, client: &Value, object: &Value
                 let isolation = isolation(reader, isolated, direction)?;
                 if !allows_pod(reader, &isolation, port, other)? {
                     let cause = format!(
-                        "NetworkPolicy {} in namespace {} blocks Pod {} from Service {}: no {} rule allows it {} port {}",
+                        "NetworkPolicy {} in namespace {} blocks {} from Service {}: no {} rule allows it {} port {}",
                         join(isolation.names()),
                         isolated.namespace(),
-                        client.name(),
+                        pod_title(client.name()),
                         object.name(),
                         direction.as_str(),
                         port.protocol,
@@ -329,7 +330,7 @@ fn any_port_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
                     "NetworkPolicy {names} decides which clients may connect"
                 ));
                 if !isolation.allows_all(port) {
-                    reader.mark_unchecked(format!("whether NetworkPolicy {names} admits your client (it admits only some; try `{}` on the client's Pod)", reader.typed("sampan why")));
+                    reader.mark_unchecked(format!("whether NetworkPolicy {names} admits your client (it admits only some; try {} on the client's Pod)", offer(reader.typed("sampan why"))));
                 }
                 continue;
             };

@@ -11,6 +11,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::stored;
 
 pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
     with_health(reader, claim, Health::Unavailable, "unavailable")
@@ -40,7 +41,7 @@ fn with_health(reader: &Reader<'_>, claim: &Value, health: Health, adjective: &s
         "The replicated volume of claim {} is {}: {}",
         claim.name(),
         adjective,
-        volume.status.message
+        stored(&volume.status.message)
     );
     let next = volume
         .status

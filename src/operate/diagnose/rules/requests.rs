@@ -16,6 +16,7 @@ use crate::probe::{Exchange, Probe, Reply, Response};
 use crate::problems::INGRESS_PORTS_CHECK;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer, private};
+use crate::text::{pod_title, title};
 use crate::url::Url;
 
 const MAX_ROUTES: usize = 8;
@@ -139,7 +140,7 @@ pub fn is_remote(address: IpAddr) -> bool {
 
 impl Trial<'_, '_> {
     fn title(&self) -> String {
-        format!("{} {}", self.kind, self.object.name())
+        title(self.kind, self.object.name())
     }
 
     /// A Service or a Pod is reached without a proxy in between.
@@ -482,9 +483,9 @@ impl Trial<'_, '_> {
             && status == 502
         {
             let cause = format!(
-                "{} responds to {url} with 502, and Pod {} is at a site that this ingress may not reach. {}",
+                "{} responds to {url} with 502, and {} is at a site that this ingress may not reach. {}",
                 self.title(),
-                pod.name(),
+                pod_title(pod.name()),
                 site.cause
             );
             return Ok(Some(self.finding(cause)));

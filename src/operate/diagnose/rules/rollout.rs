@@ -9,6 +9,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::Reader;
 use crate::report::Finding;
+use crate::text::pod_title;
 
 /// Whether no old Pod is stopped before a new one is ready. A percentage rounds down.
 fn surges_first(deployment: &Value) -> bool {
@@ -108,8 +109,8 @@ pub(super) fn deadlock(
         .filter(|old| old.is_ready() && !old.is_deleting() && old.controller() != new.controller());
     let what = older.find_map(|old| {
         Some(format!(
-            "its old Pod {} holds {}",
-            old.name(),
+            "its old {} holds {}",
+            pod_title(old.name()),
             held(reader, new, old, &finding)?
         ))
     });
@@ -132,7 +133,8 @@ pub(super) fn outdated_pod(set: &Value, pods: &[&Value], mut finding: Finding) -
     };
     if let Some(pod) = pods.iter().find(is_outdated) {
         finding.cause = format!(
-            "Pod {name} still has an older template of StatefulSet {}, which does not replace a Pod that is not ready: delete the Pod to apply the current one. {}",
+            "{} still has an older template of StatefulSet {}, which does not replace a Pod that is not ready: delete the Pod to apply the current one. {}",
+            pod_title(name),
             set.name(),
             finding.cause
         );

@@ -9,6 +9,7 @@ use crate::json::{Json, join, plain, selects};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
+use crate::text::pod_title;
 
 const HPA: Kind = Kind::HorizontalPodAutoscaler;
 const PDB: Kind = Kind::PodDisruptionBudget;
@@ -183,9 +184,9 @@ pub(super) fn blocked_drain(reader: &Reader<'_>, node: &Value) -> Option<Finding
         Some(blocks(
             budget,
             &format!(
-                "the drain of the cordoned node {} at Pod {}",
+                "the drain of the cordoned node {} at {}",
                 node.name(),
-                pod.name()
+                pod_title(pod.name())
             ),
         ))
     })

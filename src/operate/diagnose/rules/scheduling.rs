@@ -14,6 +14,7 @@ use crate::json::{Json, join, pairs, plain};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
+use crate::text::pod_title;
 
 /// What a rejection means for this Pod, and the next command.
 fn explain(
@@ -58,7 +59,10 @@ pub(super) fn unschedulable(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let gates = pod.list("spec.schedulingGates");
     if !gates.is_empty() {
         let gates = join(gates.iter().map(|gate| gate.text("name")));
-        let cause = format!("Pod {name} is held back by the scheduling gate {gates}");
+        let cause = format!(
+            "{} is held back by the scheduling gate {gates}",
+            pod_title(name)
+        );
         let finding = Finding::new(Layer::Scheduler, cause, describe);
         return Ok(Some(finding.condition(Some(condition))));
     }
@@ -75,7 +79,7 @@ pub(super) fn unschedulable(reader: &Reader<'_>, pod: &Value) -> Outcome {
         .iter()
         .filter_map(|one| explain(reader, pod, nodes, *one))
         .collect();
-    let mut cause = format!("No node can take Pod {name}: {summary}");
+    let mut cause = format!("No node can take {}: {summary}", pod_title(name));
     for (detail, _) in explained.iter().filter(|one| !one.0.is_empty()) {
         cause += &format!("; {detail}");
     }
@@ -115,12 +119,14 @@ pub(super) fn not_processed(reader: &Reader<'_>, pod: &Value) -> Outcome {
         .unwrap_or_default();
     let finding = if !["", "default-scheduler"].contains(&scheduler) {
         let scheduler = Untrusted::new(scheduler);
-        let cause =
-            format!("Pod {name} asks for the scheduler {scheduler}, which has not looked at it");
+        let cause = format!(
+            "{} asks for the scheduler {scheduler}, which has not looked at it",
+            pod_title(name)
+        );
         Finding::about(Layer::Scheduler, cause, Kind::Pod, pod)
     } else {
         cluster::missing(reader, cluster::SCHEDULER).unwrap_or_else(|| {
-            let cause = format!("The scheduler has not looked at Pod {name} yet");
+            let cause = format!("The scheduler has not looked at {} yet", pod_title(name));
             Finding::new(
                 Layer::Scheduler,
                 cause,
@@ -138,7 +144,8 @@ pub(super) fn misplaced(_: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(pod.holds(MISPLACED_CONDITION).map(|condition| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
         let cause = format!(
-            "Pod {name} is on the remote node {node} by accident, and the main site cannot reach it there"
+            "{} is on the remote node {node} by accident, and the main site cannot reach it there",
+            pod_title(name)
         );
         let next =
             kubectl("delete", Kind::Pod, pod).comment("its replacement starts at the main site");

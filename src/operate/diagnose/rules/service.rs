@@ -21,6 +21,7 @@ use crate::kind::Kind;
 use crate::probe::{Exchange, Probe, Reply};
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer};
+use crate::text::pod_title;
 use crate::web::USUAL_PORTS;
 
 const MAX_PROBED_PODS: usize = 3;
@@ -294,8 +295,8 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
         .max_by_key(|pod| (matching(pod), pod.name().starts_with(service.name())))
     {
         cause += &format!(
-            "; Pod {} has {}",
-            closest.name(),
+            "; {} has {}",
+            pod_title(closest.name()),
             pairs(closest.at("metadata.labels"))
         );
     }
@@ -586,11 +587,11 @@ fn port_faults(reader: &Reader<'_>, service: &Value) -> Result<PortFaults, Missi
                 _ => continue,
             };
             let cause = format!(
-                "Service {} sends port {} to targetPort {}, but Pod {} {problem}",
+                "Service {} sends port {} to targetPort {}, but {} {problem}",
                 service.name(),
                 port.int("port"),
                 plain(target),
-                pod.name()
+                pod_title(pod.name())
             );
             let declared = declared.map(|one| {
                 let name = one["name"].as_str().map(|name| format!(" ({name})"));
@@ -691,8 +692,8 @@ fn foreign_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
             |(key, value)| format!("add {key}={} to the selector", plain(value)),
         );
         let cause = format!(
-            "The {selector} matches not only the Pods of {meant}, but also Pod {} of {workload}, which refuses connections on targetPort {}, so some connections fail: {remedy}",
-            pod.name(),
+            "The {selector} matches not only the Pods of {meant}, but also {} of {workload}, which refuses connections on targetPort {}, so some connections fail: {remedy}",
+            pod_title(pod.name()),
             plain(&port["targetPort"])
         );
         let evidence = format!(

@@ -8,6 +8,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::pod_title;
 
 /// A ConfigMap or Secret that was written after the container had read it, and whether what it read has surely changed.
 fn outdated(reader: &Reader<'_>, pod: &Value, container: &Value) -> Option<(String, bool)> {
@@ -115,9 +116,9 @@ pub(super) fn of_running_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(pod.list("spec.containers").iter().find_map(|container| {
         let (text, _) = outdated(reader, pod, container).filter(|(_, is_certain)| *is_certain)?;
         let cause = format!(
-            "Container {} of Pod {} runs with outdated configuration: {text}",
+            "Container {} of {} runs with outdated configuration: {text}",
             container.text("name"),
-            pod.name()
+            pod_title(pod.name())
         );
         let next = match pod.controller() {
             Some(_) => kubectl("delete", Kind::Pod, pod).comment("its controller replaces it"),

@@ -11,6 +11,7 @@ use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::pod_title;
 
 /// A report that has missed two repeats is of a node that has restarted or is down.
 const STALE_SECONDS: i64 = 2 * REPEAT_INTERVAL.as_secs() as i64 + 60;
@@ -101,7 +102,7 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
                 continue;
             };
             let port = endpoint(report).map_or(0, |endpoint| i64::from(endpoint.port()));
-            let place = format!("port {port} of Pod {}", pod.name());
+            let place = format!("port {port} of {}", pod_title(pod.name()));
             let mut found = finding(kind, route, report, &place);
             if has_fault(report, Fault::Unreachable) {
                 let site = pod::no_path_to_site(reader, pod);

@@ -12,6 +12,7 @@ use crate::kind::{Kind, Subject};
 use crate::problems::Problem;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::{offer, stored};
 
 /// An update that has gone on without a snapshot of this claim, even if the app works.
 pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {
@@ -56,24 +57,29 @@ pub(super) fn older_than_data(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let pod = &serde_json::json!({"kind": "Pod", "metadata": pod["metadata"]});
     let workload = workload_of(pod).to_lowercase();
     let app = App::of(pod);
-    let update = match app.kind {
-        AppKind::ComposeProject => format!(
-            "run `{}` with the newer image",
-            reader.typed(command!("sampan compose up").in_project(reader.project(&app.namespace)))
-        ),
-        // Its controller replaces no Pod that has never been ready.
-        _ if workload.starts_with("statefulset/") => {
-            "set the newer image again and delete this Pod".to_owned()
-        }
-        _ => "set the newer image again".to_owned(),
-    };
+    let update =
+        match app.kind {
+            AppKind::ComposeProject => format!(
+                "run {} with the newer image",
+                offer(reader.typed(
+                    command!("sampan compose up").in_project(reader.project(&app.namespace))
+                ))
+            ),
+            // Its controller replaces no Pod that has never been ready.
+            _ if workload.starts_with("statefulset/") => {
+                "set the newer image again and delete this Pod".to_owned()
+            }
+            _ => "set the newer image again".to_owned(),
+        };
     let undo = reader.typed(command!("sampan app undo").about(&app.namespace, &app.name));
     let annotate = command!("sampan kubectl annotate {} -n {}", workload, app.namespace);
     let annotate = reader.typed(command!(annotate; "{}={}", keys::START_ON_NEWER_DATA, image));
     let cause = format!(
-        "{} waits: {}. To go on, {update}; or return to the data from before the update with `{undo}`; or start it as it is with `{annotate}`",
+        "{} waits: {}. To go on, {update}; or return to the data from before the update with {}; or start it as it is with {}",
         workload_of(pod),
-        Untrusted::from_node(status.text("state.waiting.message")),
+        stored(status.text("state.waiting.message")),
+        offer(&undo),
+        offer(annotate)
     );
     Ok(Some(Finding::new(Layer::Image, cause, undo)))
 }

@@ -17,6 +17,7 @@ use crate::kind::Kind;
 use crate::problems::Severity;
 use crate::reader::{MissingFact, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, ROLLOUT_SECONDS};
+use crate::text::title;
 
 /// The default `backoffLimit`. A Job that allows more failures is in a crash loop beyond these.
 const MAX_RETRIES: i64 = 6;
@@ -196,7 +197,7 @@ impl<'r, 'a> Workload<'r, 'a> {
     }
 
     fn title(&self) -> String {
-        format!("{} {}", self.kind, self.object.name())
+        title(self.kind, self.object.name())
     }
 
     fn controller(&self, cause: String) -> Finding {
@@ -555,7 +556,7 @@ fn suspended(_: &Reader<'_>, job: &Value) -> Outcome {
         let next = kubectl("patch", Kind::Job, job).with(r#"-p '{"spec":{"suspend":false}}'"#);
         Finding::new(
             Layer::Controller,
-            format!("Job {} is suspended", job.name()),
+            format!("{} is suspended", title(Kind::Job, job.name())),
             next,
         )
         .intended()

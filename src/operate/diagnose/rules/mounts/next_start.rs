@@ -12,6 +12,7 @@ use crate::kind::Kind;
 use crate::reader::Reader;
 use crate::report::{Finding, Layer};
 use crate::rules::{backup, container, crun};
+use crate::text::pod_title;
 
 const OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 
@@ -43,9 +44,9 @@ pub(in crate::rules) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Option<Findi
                 continue;
             };
             let cause = format!(
-                "Container {} of Pod {} {problem}",
+                "Container {} of {} {problem}",
                 container.text("name"),
-                pod.name()
+                pod_title(pod.name())
             );
             return Some(Finding::about(Layer::Storage, cause, Kind::Pod, pod).warning());
         }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sampan_diagnose::Kind;
 use sampan_diagnose::apps::{App, AppState, Recovery};
 use sampan_diagnose::problems::{Problem, ProblemList, Severity, TARGET_KEY_PREFIX};
+use sampan_diagnose::{Kind, Subject, without_cut_command};
 use sampan_util::text::bounded;
 use serde::{Deserialize, Serialize};
 
@@ -152,10 +152,10 @@ impl Summary {
             key: problem.key.clone(),
             critical: problem.severity == Severity::Critical,
             effect: effect(problem, apps),
-            cause: bounded(&problem.cause, MAX_CAUSE_BYTES),
+            cause: without_cut_command(&bounded(&problem.cause, MAX_CAUSE_BYTES)).to_owned(),
             is_symptom: problem.is_symptom,
             app: match &problem.apps[..] {
-                [app] => Some(bounded(app, MAX_NAME_BYTES)),
+                [app] => Some(app_title(app, &problem.affects, apps)),
                 _ => None,
             },
             affects: affects.collect(),
@@ -186,6 +186,20 @@ impl Summary {
     }
 }
 
+/// The name of the app that is `among` these workloads, with its namespace if that name also stands for an app elsewhere.
+fn app_title(name: &str, among: &[Subject], apps: &[App]) -> String {
+    let namesakes = Vec::from_iter(apps.iter().filter(|app| app.name == name));
+    let mut affected = namesakes.iter().map(|app| &app.subject);
+    let own = affected.find(|subject| among.contains(subject));
+    let name = bounded(name, MAX_NAME_BYTES);
+    match own.map(|subject| &subject.namespace) {
+        Some(own) if namesakes.iter().any(|app| app.subject.namespace != *own) => {
+            format!("{name} ({own})")
+        }
+        _ => name,
+    }
+}
+
 /// What the users of the apps notice. `None` if the problem is a node's or the cluster's, and has taken no app down.
 fn effect(problem: &Problem, apps: &[App]) -> Option<String> {
     let is_critical = problem.severity == Severity::Critical;
@@ -197,27 +211,26 @@ fn effect(problem: &Problem, apps: &[App]) -> Option<String> {
     // An app may have several workloads.
     let mut seen = BTreeSet::new();
     down.retain(|app| seen.insert((&app.subject.namespace, &app.name)));
-    let name = |name: &str| bounded(name, MAX_NAME_BYTES);
+    let name = |app: &App| app_title(&app.name, std::slice::from_ref(&app.subject), apps);
 
     match (&down[..], &problem.apps[..]) {
         ([], [app]) if !problem.key.starts_with("node/") => {
             let state = if is_critical { "degraded" } else { "at risk" };
-            Some(format!("{} is {state}", name(app)))
+            Some(format!(
+                "{} is {state}",
+                app_title(app, &problem.affects, apps)
+            ))
         }
         ([], _) => None,
         ([app], _) if [Kind::CronJob, Kind::Job].contains(&app.subject.kind) => {
-            Some(format!("{} has failed", name(&app.name)))
+            Some(format!("{} has failed", name(app)))
         }
-        ([app], _) => Some(format!("{} is down", name(&app.name))),
-        ([first, second], _) => Some(format!(
-            "{} and {} are down",
-            name(&first.name),
-            name(&second.name)
-        )),
+        ([app], _) => Some(format!("{} is down", name(app))),
+        ([first, second], _) => Some(format!("{} and {} are down", name(first), name(second))),
         ([first, second, rest @ ..], _) => Some(format!(
             "{}, {} and {} more are down",
-            name(&first.name),
-            name(&second.name),
+            name(first),
+            name(second),
             rest.len()
         )),
     }

@@ -388,6 +388,14 @@ fn the_effect_names_the_apps_that_are_down() {
         let problem = affecting(key, &names[..states.len()]);
         assert_eq!(effect(&problem, &apps).as_deref(), expected);
     }
+
+    let mut namesakes = [app("web", Down), app("web", Up)];
+    namesakes[1].subject.namespace = "other".to_owned();
+    let expected = format!("web ({}) is down", namesakes[0].subject.namespace);
+    assert_eq!(
+        effect(&affecting("a", &["web"]), &namesakes),
+        Some(expected)
+    );
 }
 
 #[test]

@@ -91,6 +91,7 @@ mod operate {
     pub mod schedule;
     pub mod test_clusters;
     pub mod tutorial;
+    pub mod untrusted;
     pub mod upgrade;
     pub mod why;
 }

@@ -120,6 +120,16 @@ fn advice(error: &str) -> &'static str {
     }
 }
 
+/// A hint for a server that neither accepts nor refuses the connection. firewalld rejects with `EHOSTUNREACH` (113), and
+/// ufw drops.
+fn firewall_advice(error: &str) -> &'static str {
+    if error.contains("(os error 113)") || error.contains("timed out") {
+        "; if that machine is up, a firewall may block the port: run `sudo sampan check` there"
+    } else {
+        ""
+    }
+}
+
 impl JoiningNode {
     /// Joins, or resumes the membership on disk, which needs no server. Waits for a server that is not up yet.
     pub async fn join(&self) -> Result<Membership, JoinError> {
@@ -305,10 +315,12 @@ impl JoiningNode {
     async fn wait(&self, failures: u32, error: &Error) {
         if failures.is_multiple_of(10) {
             tracing::info!(server = %self.server, %error, "waiting for the server");
+            let error = error.to_string();
             let why = format!(
-                "waiting for the server {}: {error}{}",
+                "waiting for the server {}: {error}{}{}",
                 self.server,
-                advice(&error.to_string())
+                advice(&error),
+                firewall_advice(&error)
             );
             self.note_waiting(&why);
         }
@@ -647,6 +659,22 @@ mod tests {
         let (early, late) = (Duration::from_secs(1), Duration::from_secs(60));
         assert!(is_transient(403, early) && is_transient(503, late));
         assert!(!is_transient(403, late) && !is_transient(401, early));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_firewall_is_suspected_unless_the_server_refuses() {
+        let node = newcomer("firewall", None);
+        std::fs::create_dir_all(&node.dir).unwrap();
+        for (cause, is_suspected) in [
+            (std::io::Error::from_raw_os_error(113), true),
+            (std::io::ErrorKind::TimedOut.into(), true),
+            (std::io::Error::from_raw_os_error(111), false),
+        ] {
+            node.wait(0, &Error::Unreachable(cause.to_string())).await;
+            let why = std::fs::read_to_string(node.dir.join(WAITING_FILE)).unwrap();
+            assert_eq!(why.contains("firewall"), is_suspected, "{why}");
+        }
+        std::fs::remove_dir_all(&node.dir).unwrap();
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use std::fmt;
 use ipnet::IpNet;
 use sampan_netlink::nft::{ChainInfo, Connection, Family, RuleInfo};
 
-pub use packet::{MDNS_GROUP, Port, Uplink};
+pub use packet::{DirectPeer, MDNS_GROUP, Port, Uplink};
 use packet::{Packet, Side};
 use remedy::FirewallOwner;
 
@@ -130,6 +130,35 @@ impl Firewall {
         };
         let input = |chain: &&ChainInfo| chain.hook == Some(HOOK_INPUT);
         self.chains.iter().filter(input).filter_map(find).collect()
+    }
+
+    /// Chains that drop what these nodes themselves send to Pods, which includes every request that they pass on from
+    /// a LoadBalancer or a NodePort. [`Self::obstacles`] covers that for firewalls that accept by destination.
+    pub fn blocked_peers(&self, peers: &[DirectPeer], cluster_cidrs: &[IpNet]) -> Vec<Obstacle> {
+        let symptom = "drops traffic from other nodes to this node's Pods, so their LoadBalancer and NodePort ports \
+                       do not reach them";
+        let packets = peers.iter().filter_map(|peer| {
+            let is_same_family = |cidr: &&IpNet| cidr.addr().is_ipv6() == peer.address.is_ipv6();
+            Some(Packet::Peer(
+                peer,
+                *cluster_cidrs.iter().find(is_same_family)?,
+            ))
+        });
+
+        let find = |chain: &ChainInfo| {
+            let is_dropped = |packet: &Packet<'_>| packet.is_dropped(chain, &self.rules);
+            let dropped: Vec<Packet<'_>> = packets.clone().filter(is_dropped).collect();
+            self.obstacle(chain, symptom.to_owned(), &dropped)
+        };
+        let accepts_by_source = |chain: &&ChainInfo| {
+            chain.hook == Some(HOOK_FORWARD)
+                && !FirewallOwner::of(chain, self).filters_by(Side::Destination)
+        };
+        self.chains
+            .iter()
+            .filter(accepts_by_source)
+            .filter_map(find)
+            .collect()
     }
 
     fn obstacle(
@@ -309,6 +338,64 @@ mod tests {
             "firewall-cmd --reload",
         ];
         assert_eq!(commands(&chains, &rules), expected);
+    }
+
+    /// The rules are those of firewalld 1.3 and 2.3 once the Pod range is trusted; `if` stands for an output interface.
+    #[test]
+    fn firewalld_must_also_admit_the_other_nodes() {
+        let cidrs = ["10.42.0.0/16", "fd42::/56"].map(|cidr| cidr.parse().unwrap());
+        let peers = ["192.168.1.8", "fd00::8"].map(|address| DirectPeer {
+            link: "eth0".to_owned(),
+            address: address.parse().unwrap(),
+        });
+        let blocked = |table: &str, texts: &[&str]| {
+            let chains = [chain(INET, table, "forward", Some(2), false)];
+            let usual = [
+                "forward if accept",
+                "forward jump zones",
+                "forward drop",
+                "trusted accept",
+                "public if accept",
+            ];
+            let rules = Vec::from_iter(
+                usual
+                    .iter()
+                    .chain(texts)
+                    .map(|text| rule(INET, table, text)),
+            );
+            let found = firewall(&chains, &rules).blocked_peers(&peers, &cidrs);
+            Vec::from_iter(found.into_iter().flat_map(|obstacle| obstacle.commands))
+        };
+        let both = [
+            "firewall-cmd --permanent --zone=trusted --add-source=192.168.1.8",
+            "firewall-cmd --permanent --zone=trusted --add-source=fd00::8",
+            "firewall-cmd --reload",
+        ];
+        let version_1 = ["zones from 10.42.0.0/16 goto trusted", "zones goto public"];
+        let version_2 = [
+            "zones from 10.42.0.0/16 jump trusted",
+            "zones on eth0 to 10.42.0.0/16 jump public",
+            "zones on eth0 to 10.42.0.0/16 drop",
+            "zones drop",
+        ];
+
+        for dispatch in [&version_1[..], &version_2] {
+            for (added, expected) in [
+                ("zones on eth1 jump trusted", &both[..]),
+                ("zones from 192.168.1.9/32 jump trusted", &both),
+                ("zones from 192.168.1.8/32 jump trusted", &both[1..]),
+                ("zones from 192.168.1.0/24 jump trusted", &both[1..]),
+                ("zones to 10.42.0.0/16 accept", &both[1..]),
+                ("zones on eth0 jump trusted", &[]),
+            ] {
+                let rules = [&[added], dispatch].concat();
+                assert_eq!(blocked("firewalld", &rules), expected, "{rules:?}");
+            }
+        }
+        assert!(
+            blocked("other", &version_1).is_empty(),
+            "already an obstacle"
+        );
     }
 
     #[test]

@@ -13,7 +13,9 @@ use sampan_kubelet::runtime::binaries;
 use sampan_kubelet::runtime::selection::{Record, has_crun_containers};
 use sampan_netlink::nft::Family;
 use sampan_netlink::route::Connection;
-use sampan_network::forwarding::{Firewall, MDNS_GROUP, Obstacle, Port, Uplink, legacy};
+use sampan_network::forwarding::{
+    DirectPeer, Firewall, MDNS_GROUP, Obstacle, Port, Uplink, legacy,
+};
 use sampan_network::nat_support::try_nat;
 use sampan_network::plan::NodeFacts;
 use sampan_network::settings::{NODE_LINK, ROUTE_PROTOCOL, family_of};
@@ -102,6 +104,7 @@ pub(super) struct Filter {
     pub(super) read_error: Option<String>,
     pub(super) obstacles: Vec<Obstacle>,
     pub(super) closed_ports: Vec<Obstacle>,
+    pub(super) blocked_peers: Vec<Obstacle>,
     pub(super) closed_ingress_ports: Vec<Obstacle>,
     pub(super) closed_mdns: Vec<Obstacle>,
 }
@@ -344,10 +347,12 @@ impl Filter {
                 && sampan_data_dir::listens(&settings.data_dir, *port)
         };
         let ingress = [80, 443].into_iter().filter(is_cut_off);
+        let peers = (!firewall.is_empty()).then(direct_peers).flatten();
         Self {
             read_error: None,
             obstacles: firewall.obstacles(cidrs),
             closed_ports: closed(&ports),
+            blocked_peers: firewall.blocked_peers(&peers.unwrap_or_default(), cidrs),
             closed_mdns: Vec::from_iter(
                 closed(&[Port::MDNS])
                     .into_iter()
@@ -389,6 +394,27 @@ fn own_node(settings: &Settings) -> Option<NodeFacts> {
         sampan_data_dir::stored_node_name(settings)?,
     );
     nodes.into_iter().find(|node| node.name == own)
+}
+
+/// The nodes whose Pods are routed without the overlay.
+fn direct_peers() -> Option<Vec<DirectPeer>> {
+    let mut kernel = Connection::open().ok()?;
+    let mut links = kernel.links().ok()?;
+    links.retain(|link| !overlay::LINKS.contains(&link.name.as_str()));
+
+    let routes = kernel.routes().ok()?;
+    let ours = routes
+        .iter()
+        .filter(|route| route.protocol == ROUTE_PROTOCOL);
+    let peers = ours.filter_map(|route| {
+        let address = route.gateway?;
+        let link = links.iter().find(|link| Some(link.index) == route.link)?;
+        Some(DirectPeer {
+            link: link.name.clone(),
+            address,
+        })
+    });
+    Some(peers.collect())
 }
 
 fn has_link(name: &str) -> bool {

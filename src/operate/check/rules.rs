@@ -342,11 +342,12 @@ fn node_addresses(facts: &Facts) -> Outcome {
     (facts.network.is_some() || !findings.is_empty()).then(|| all(Warning, findings))
 }
 
-/// Closed ports only warn: a single node works without them.
+/// Closed ports and blocked nodes only warn: a single node works without them.
 fn blocked(filter: &Filter) -> Vec<(Severity, String)> {
     [
         all(Error, &filter.obstacles),
         all(Warning, &filter.closed_ports),
+        all(Warning, &filter.blocked_peers),
     ]
     .concat()
 }

@@ -11,6 +11,9 @@ mod tools;
 
 use std::path::Path;
 
+use sampan_network::overlay::VXLAN4_LINK;
+use sampan_network::settings::ROUTE_PROTOCOL;
+
 use crate::support::machine::{Ended, Machine, difference, fails};
 use crate::support::{Scratch, attempt, eventually, output, run, tools};
 
@@ -710,6 +713,20 @@ fn the_commands_that_check_names_are_enough() {
         assert!(well, "{row}: {told}");
         machine.shell("nft delete table inet fw");
     }
+
+    // firewalld trusts the Pod range. Of two other nodes, one has a direct route and one is behind the overlay.
+    machine.shell(&format!(
+        "nft 'add table inet firewalld; add chain inet firewalld through {{ type filter hook forward priority 0; policy drop; }}; \
+         add rule inet firewalld through ip saddr 10.42.0.0/16 accept' && ip link add lan up type veth peer name {VXLAN4_LINK} && \
+         ip link set {VXLAN4_LINK} up && ip route add 10.42.1.0/24 via 192.0.2.8 dev lan onlink proto {ROUTE_PROTOCOL} && \
+         ip route add 10.42.2.0/24 via 192.0.2.9 dev {VXLAN4_LINK} onlink proto {ROUTE_PROTOCOL}"
+    ));
+    let (well, told) = check();
+    let remedy = "run: firewall-cmd --permanent --zone=trusted --add-source=192.0.2.8; firewall-cmd --reload";
+    assert!(well && told.contains(remedy), "{told}");
+    machine.shell("nft add rule inet firewalld through ip saddr 192.0.2.8 accept");
+    let (_, told) = check();
+    assert!(told.contains("ok: firewall"), "{told}");
     println!(
         "check: {} chains that drop were told, and no more after the {count} commands that it named",
         ROWS.len()

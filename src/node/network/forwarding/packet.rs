@@ -27,6 +27,14 @@ pub struct Uplink {
     pub address: IpNet,
 }
 
+/// Another node that is reached by a direct route. Without an overlay, its own packets to Pods carry its address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DirectPeer {
+    /// The name of the interface on which its packets arrive.
+    pub link: String,
+    pub address: IpAddr,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Port {
     Tcp(u16),
@@ -58,6 +66,8 @@ pub(super) enum Packet<'a> {
     Pod(Side, IpNet),
     /// A packet from some machine of the local network to a port of this node.
     Neighbour(&'a Uplink, Port),
+    /// A packet from another node itself to any Pod of this range.
+    Peer(&'a DirectPeer, IpNet),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +81,7 @@ pub(super) enum ChainOutcome {
 impl Packet<'_> {
     pub(super) fn family(&self) -> Family {
         match self {
-            Self::Pod(_, cidr) => family_of(cidr.addr()),
+            Self::Pod(_, cidr) | Self::Peer(_, cidr) => family_of(cidr.addr()),
             Self::Neighbour(uplink, _) => family_of(uplink.address.addr()),
         }
     }
@@ -159,8 +169,13 @@ impl Packet<'_> {
         match (self, condition) {
             (_, Condition::Version(family)) => Some(*family == self.family()),
             (Self::Pod(Side::Source, cidr), Condition::Source(network))
-            | (Self::Pod(Side::Destination, cidr), Condition::Destination(network)) => {
-                within(cidr, network)
+            | (Self::Pod(Side::Destination, cidr), Condition::Destination(network))
+            | (Self::Peer(_, cidr), Condition::Destination(network)) => within(cidr, network),
+            (Self::Peer(peer, _), Condition::Source(network)) => {
+                Some(network.contains(&peer.address))
+            }
+            (Self::Peer(peer, _), Condition::Interface(pattern)) => {
+                Some(is_interface(pattern, &peer.link))
             }
             (Self::Neighbour(uplink, _), Condition::Source(network)) => {
                 within(&uplink.address, network)
@@ -171,11 +186,8 @@ impl Packet<'_> {
             (Self::Neighbour(uplink, _), Condition::Destination(network)) => {
                 Some(network.contains(&uplink.address.addr()))
             }
-            (Self::Neighbour(uplink, _), Condition::Interface(name)) => {
-                Some(match name.strip_suffix('*') {
-                    Some(prefix) => uplink.name.starts_with(prefix),
-                    None => uplink.name == *name,
-                })
+            (Self::Neighbour(uplink, _), Condition::Interface(pattern)) => {
+                Some(is_interface(pattern, &uplink.name))
             }
             (Self::Neighbour(_, port), Condition::Protocol(number)) => {
                 Some(*number == port.parts().1)
@@ -185,5 +197,12 @@ impl Packet<'_> {
             }
             _ => None,
         }
+    }
+}
+
+fn is_interface(pattern: &str, name: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
     }
 }

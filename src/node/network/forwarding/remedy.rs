@@ -58,19 +58,21 @@ impl FirewallOwner {
         } else {
             ""
         };
+        let by_address = |side: Side, range: String| {
+            let [word, letter, address] = match side {
+                Side::Source => ["from", "s", "saddr"],
+                Side::Destination => ["to", "d", "daddr"],
+            };
+            [
+                format!("--zone=trusted --add-source={range}"),
+                format!("{word} {range}"),
+                format!("-{letter} {range}"),
+                format!("ip{six} {address} {range}"),
+            ]
+        };
         let [firewalld, ufw, iptables, nft] = match packet {
-            Packet::Pod(side, cidr) => {
-                let [word, letter, address] = match side {
-                    Side::Source => ["from", "s", "saddr"],
-                    Side::Destination => ["to", "d", "daddr"],
-                };
-                [
-                    format!("--zone=trusted --add-source={cidr}"),
-                    format!("{word} {cidr}"),
-                    format!("-{letter} {cidr}"),
-                    format!("ip{six} {address} {cidr}"),
-                ]
-            }
+            Packet::Pod(side, cidr) => by_address(*side, cidr.to_string()),
+            Packet::Peer(peer, _) => by_address(Side::Source, peer.address.to_string()),
             Packet::Neighbour(_, port) => {
                 let (protocol, _, number) = port.parts();
                 let zone = firewalld_zone(firewall, packet)

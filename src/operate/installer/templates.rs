@@ -101,4 +101,18 @@ mod tests {
         let printed = crate::programs::capture(shell.args(["-c", &script])).unwrap();
         assert_eq!(printed, format!("/opt/my bin/sampan\n--debug\n{ODD}"));
     }
+
+    #[test]
+    fn openrc_ends_the_containers_at_every_shutdown_and_at_no_restart() {
+        let service = &rendered(Manager::OpenRc)[0].text;
+        for (is_going_down, expected) in [("YES", "/run/sampan-end-containers"), ("", "")] {
+            // This `ln` names the program and fails, so that nothing is made or run.
+            let script = format!(
+                r#"{service}yesno() {{ [ "$1" = YES ]; }}; ln() {{ echo "$3"; false; }}; RC_GOINGDOWN={is_going_down}; stop_post"#
+            );
+            let mut shell = std::process::Command::new("sh");
+            let printed = crate::programs::capture(shell.args(["-c", &script])).unwrap();
+            assert_eq!(printed, expected);
+        }
+    }
 }

@@ -156,7 +156,8 @@ impl Core {
     /// Serves a resource definition that was added or updated at runtime.
     pub fn add_resource(&self, def: Arc<ResourceDef>) {
         let before = self.resource_def(def.group(), &def.plural);
-        let goes_on = before.is_some_and(|before| is_winding_up(&before, &def));
+        // A new resource has no outdated watches, and clients may begin theirs as soon as it is in the registry.
+        let goes_on = before.is_none_or(|before| is_winding_up(&before, &def));
         let bucket = self.cache.register(&def);
         if let Some(custom) = &def.custom {
             bucket.renew(custom.revision, |bytes| codec::renewed(custom, bytes));
@@ -592,5 +593,41 @@ async fn connect(server: ApiServer, connection: Connection) -> Result<Value, Sta
             status.warnings.append(&mut request.warnings);
             Err(status)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::registry::tests::bed_with;
+    use crate::registry::topic::Subject;
+    use sampan_api::custom;
+    use serde_json::json;
+    use tokio::sync::mpsc::unbounded_channel;
+
+    #[tokio::test]
+    async fn a_watch_that_begins_as_a_resource_appears_lasts_until_its_definition_changes() {
+        let definition = json!({
+            "spec": {"group": "sea.example", "scope": "Cluster",
+                "versions": [{"name": "v1", "served": true, "storage": true}]},
+            "status": {"acceptedNames": {"plural": "boats", "kind": "Boat"},
+                "conditions": [{"type": "Established", "status": "True"}]},
+        });
+        let def = Arc::new(custom::resource_def(&definition).unwrap());
+        let bed = bed_with(Vec::new());
+        let core = bed.server.core();
+        let (sender, mut watches) = unbounded_channel();
+        let bucket = core.cache.bucket(&def);
+        core.registry.on_change(Box::new(move || {
+            let all = Subject::Key(bucket.prefix().into());
+            assert!(sender.send(bucket.follow(all)).is_ok());
+        }));
+
+        core.add_resource(def.clone());
+        let watch = watches.try_recv().unwrap();
+        assert!(!watch.is_closed());
+        core.add_resource(def);
+        assert!(watch.is_closed());
     }
 }

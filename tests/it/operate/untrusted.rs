@@ -15,7 +15,7 @@ mod values;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use self::commands::{OWN_APPS, READERS};
+use self::commands::{OWN_APPS, READERS, SLOW_READERS};
 use self::editor::Editor;
 use self::findings::{Fault, Findings};
 use self::owner::Owner;
@@ -133,7 +133,7 @@ fn sweep(server: &Sampan, ntfy: &Ntfy<'_>) {
         if number < FORMS.len() {
             wait_for_messages(ntfy, namespace);
         }
-        for reader in READERS {
+        for reader in SLOW_READERS.iter().filter(|_| long()).chain(READERS) {
             owner.read(reader, namespace, &mut findings);
         }
         run(&mut server.kubectl(&format!("delete namespace {namespace} --wait=false")));

@@ -5,7 +5,6 @@ pub const READERS: &[&str] = &[
     "status",
     "status -o json",
     "check",
-    "inspect -o bundle.tar.gz",
     "why",
     "why -o json",
     "why photos",
@@ -19,8 +18,6 @@ pub const READERS: &[&str] = &[
     "notify list",
     "replaced",
     "backup now",
-    "backup list",
-    "restore -n NS",
     "undo deployment/photos -n NS",
     "app list",
     "app list -o wide",
@@ -30,9 +27,7 @@ pub const READERS: &[&str] = &[
     "app backup blog -n NS",
     "app snapshots NS -n NS",
     "app restore blog -n NS",
-    "app restore NS -n NS",
     "app restore fotos",
-    "app undo blog -n NS",
     "app move blog -n NS --to a",
     "app remove blog -n NS",
     "app remove NS -n NS",
@@ -41,7 +36,6 @@ pub const READERS: &[&str] = &[
     "volume backup sampan -n NS",
     "volume snapshots app -n NS",
     "volume restore app -n NS",
-    "volume restore absent -n NS",
     "volume trash",
     "volume unclaimed",
     "volume move sampan -n NS --to a",
@@ -53,7 +47,6 @@ pub const READERS: &[&str] = &[
     // A log is the program's own output, and is passed on as it is.
     "compose -p NS logs --tail 0",
     "compose -p NS exec next true",
-    "compose -p NS undo",
     "compose -p NS restore",
     "compose -p NS down --volumes",
     // These change the editor's objects, so they come last.
@@ -61,6 +54,17 @@ pub const READERS: &[&str] = &[
     "compose -p NS start absent",
     "compose -p NS restart absent",
     "app restart absent -n NS",
+];
+
+/// Like [`READERS`], for the long form only: each takes a second or more.
+pub const SLOW_READERS: &[&str] = &[
+    "inspect -o bundle.tar.gz",
+    "backup list",
+    "restore -n NS",
+    "app restore NS -n NS",
+    "app undo blog -n NS",
+    "volume restore absent -n NS",
+    "compose -p NS undo",
 ];
 
 /// What the owner reads about their own apps. The editor's objects change none of it.
@@ -105,7 +109,10 @@ fn no_subcommand_is_forgotten() {
         if command.is_hide_set() {
             continue;
         }
-        let mut readers = READERS.iter().map(|line| line.replace(" -p NS", ""));
+        let mut readers = READERS
+            .iter()
+            .chain(SLOW_READERS)
+            .map(|line| line.replace(" -p NS", ""));
         assert!(
             readers.any(|line| is_below(&line, &name))
                 || OTHERS.iter().any(|other| is_below(&name, other)),

@@ -215,7 +215,7 @@ pub(super) fn describe_unused(claim: &Value, sees_all: bool) -> String {
         );
     }
     format!(
-        "{text}; if it is obsolete, run `{}`",
+        "{text}. If this run lacks a `-f` or `--env-file`, add it; only if the data is obsolete, run `{}`",
         command!(
             "kubectl delete pvc {} -n {}",
             claim.name(),

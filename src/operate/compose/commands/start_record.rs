@@ -37,10 +37,10 @@ impl Session {
     }
 }
 
-/// Whether every service is active, and the run has all files and variables of the last one.
+/// Whether every service is active, and the run is known to have all files and variables of the last one.
 pub(super) fn sees_all(record: &Value, project: &Project) -> bool {
     project.disabled.is_empty()
-        && ProjectStart::of(record).is_none_or(|recorded| lacking(&recorded, project).is_empty())
+        && ProjectStart::of(record).is_some_and(|recorded| lacking(&recorded, project).is_empty())
 }
 
 /// Whether the flags with which the project was loaded are known to start it as before.
@@ -236,6 +236,7 @@ mod tests {
             assert!(sees(|_| {}));
             assert!(!sees(|options| options.profiles.clear()));
             assert!(!sees(|options| options.files.truncate(1)));
+            assert!(!sees_all(&Value::Null, &load(&full(root)).unwrap().project));
         });
     }
 

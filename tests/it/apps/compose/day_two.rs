@@ -199,6 +199,8 @@ fn printed_commands_repeat_the_start(host: &Host) {
     runs("2");
     paste(&format!("{} --yes", offered(&updated, " undo")));
     runs("1");
+    paste(offered(&paste(update), " up --update-again"));
+    runs("2");
 
     // A pull that lacks the flags still prints them.
     drop(registry);

@@ -32,7 +32,7 @@ pub fn largest_paths(path: &Path) -> Option<String> {
 pub(crate) fn describe(scan: &Value) -> String {
     let paths = scan.list("paths").iter();
     let paths = join(paths.map(|one| format!("{} ({})", one.text("path"), size(one.int("bytes")))));
-    let paths = crate::text::one_line(&paths);
+    let paths = crate::text::show(&paths);
     match scan["complete"] == true {
         true => paths,
         false => format!("{paths}, in a partial scan"),

@@ -58,7 +58,7 @@ pub(crate) fn title(kind: Kind, name: &str) -> String {
     value(format_args!("{kind} {name}"))
 }
 
-/// The text as one bounded line.
+/// The text as one bounded line. Parts of it come from workloads, which must not steer a terminal or fake a line or a command.
 pub(crate) fn show(text: &str) -> String {
     show_with_apps(text, |_, _| None)
 }
@@ -109,15 +109,6 @@ fn as_app(
         Some("old") => kind.to_string(),
         Some(_) => format!("a {kind} of {app}"),
     })
-}
-
-/// Messages and log lines come from workloads: they must not steer a terminal or fake a line of the report.
-pub(crate) fn one_line(text: &str) -> String {
-    let mut line = String::new();
-    if !push(&mut line, text.trim_end()) {
-        line.push('…');
-    }
-    line
 }
 
 /// Returns whether all of the text has fitted.

@@ -74,9 +74,9 @@ pub(super) fn list(
 pub(super) fn name_of(kind: Kind, object: &Value) -> String {
     let app = sampan_types::app::App::of(object);
     match object.controller() {
-        _ if app.kind != AppKind::Workload => crate::text::one_line(&app.name),
+        _ if app.kind != AppKind::Workload => crate::text::show(&app.name),
         Some(owner) if kind == Kind::Pod && owner["kind"] != "Node" => {
-            crate::text::one_line(owner.text("name"))
+            crate::text::show(owner.text("name"))
         }
         _ => object.name().to_owned(),
     }

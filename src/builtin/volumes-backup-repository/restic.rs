@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal};
 use sampan_client::Client;
 use sampan_config::Settings;
 use sampan_config::settings::NodeLink;
-use sampan_message::command;
+use sampan_message::{Untrusted, command};
 use sampan_util::file_system::share_disk;
 use serde_json::Value;
 
@@ -536,11 +536,9 @@ impl Restic {
             .source
             .iter()
             .fold(text, |text, source| source.redact(&text));
-        self.repository
-            .redact(&text)
-            .chars()
-            .take(MAX_MESSAGE_CHARS)
-            .collect()
+        // It names files, and an app chooses those names.
+        let text = Untrusted::new(&self.repository.redact(&text)).to_string();
+        text.chars().take(MAX_MESSAGE_CHARS).collect()
     }
 
     fn failure(&self, transcript: &Transcript) -> Error {
@@ -835,6 +833,18 @@ mod tests {
             assert_eq!(error.proves_absence(), is_absent, "{reason}");
             assert_eq!(error.is_outage(), !is_absent, "{reason}");
         }
+    }
+
+    #[test]
+    fn a_files_name_offers_no_command() {
+        let restic = Restic::new(
+            Repository::default(),
+            &Settings::default(),
+            Control::default(),
+        );
+        let errors = transcript("error: open /data/`sampan uninstall`: input/output error");
+        let message = restic.failure(&errors).to_string();
+        assert!(message.contains("/data/'sampan uninstall'"), "{message}");
     }
 
     #[test]

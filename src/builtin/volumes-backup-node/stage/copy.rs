@@ -6,6 +6,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use sampan_message::Untrusted;
 use sampan_volumes_backup_repository::control::{Control, Reserve};
 
 use super::entry::{Activity, Entry, check_depth};
@@ -22,7 +23,7 @@ pub(crate) enum CopyError {
     Nested(PathBuf),
     #[error(
         "the copy differs from the original in the {what} of /{}; something still writes to the volume, or a disk is failing",
-        .path.display()
+        Untrusted::new(&.path.to_string_lossy())
     )]
     Differs { path: PathBuf, what: &'static str },
     #[error(transparent)]

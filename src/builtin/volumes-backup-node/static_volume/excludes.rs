@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use sampan_client::nodes::annotation;
 use sampan_config::{Settings, VOLUME_ROOTS_FILE, VOLUME_WORK_DIRECTORY as WORK_DIRECTORY};
+use sampan_message::Untrusted;
 use sampan_replication::host::REPLICAS;
 use sampan_types::keys::{self, BACKUP_EXCLUDE};
 use sampan_util::disk;
@@ -46,7 +47,8 @@ const PROVISIONED: [&str; 4] = [
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "annotation {BACKUP_EXCLUDE}: expected names or paths inside the volume, with * as the only wildcard, but found {0:?}"
+    "annotation {BACKUP_EXCLUDE}: expected names or paths inside the volume, with * as the only wildcard, but found \"{}\"",
+    Untrusted::new(.0)
 )]
 pub(crate) struct InvalidPattern(String);
 
@@ -275,5 +277,11 @@ mod tests {
         for text in ["../a", "/", "*", "**/a", "!a", "[\"a\"]"] {
             assert!(Excludes::parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_refused_pattern_offers_no_command() {
+        let error = Excludes::parse("!`sampan uninstall`").err().unwrap();
+        assert!(error.to_string().ends_with("\"!'sampan uninstall'\""));
     }
 }

@@ -41,6 +41,8 @@ impl State {
         for beats in self.nodes.values_mut() {
             beats.last = now.min(beats.last + stall);
         }
+        // Otherwise a slow probe after this stall would excuse it again.
+        self.last_write = self.last_write.map(|write| now.min(write + stall));
     }
 }
 
@@ -208,6 +210,15 @@ mod tests {
         assert_eq!(silence_seconds(&beats), 25);
         sleep(Duration::from_secs(175)).await;
         assert_eq!(silence_seconds(&beats), 50);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_of_the_server_is_not_excused_again_by_a_slow_probe() {
+        let beats = watched(6).await;
+        advance(Duration::from_secs(300)).await;
+        sleep(Duration::from_secs(100)).await;
+        // The stall is excused once, and so are the 25 s of silence before the probe and its own 6 s.
+        assert_eq!(silence_seconds(&beats), 74);
     }
 
     #[tokio::test(start_paused = true)]

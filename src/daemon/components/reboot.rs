@@ -127,7 +127,11 @@ impl Server for ThisServer {
         let source = problems::source(&self.host.plane, self.client.clone());
         let list = source.problems().await;
         if !list.is_complete {
-            return Some("the cluster's health is unknown".to_owned());
+            let reason = list.problems.first().map(|one| format!(" ({})", one.cause));
+            return Some(format!(
+                "the cluster's health is unknown{}",
+                reason.unwrap_or_default()
+            ));
         }
         let excused =
             excused.map(|node| sampan_diagnose::problems::check_key(node, sampan_check::REBOOT));

@@ -191,12 +191,18 @@ impl Editor {
         }
     }
 
+    /// Only the API's own verdict is an error. A timeout would otherwise leave fields unfilled in silence.
     fn post(&self, path: &str, object: &Value) -> Result<Bytes, String> {
         let body = object.to_string().into();
         let request = self
             .client
             .raw(Method::POST, path, "application/json", body);
         let reply = self.runtime.block_on(request);
-        reply.map_err(|error| error.to_string())
+        reply.map_err(|error| {
+            let is_verdict = |code: u16| ![429, 503, 504].contains(&code);
+            let status = error.status().filter(|status| is_verdict(status.code));
+            assert!(status.is_some(), "{path}: {error}");
+            error.to_string()
+        })
     }
 }

@@ -98,7 +98,7 @@ impl Findings {
         let is_astray = |word: &String| {
             (word.contains(TRAP) && !word.contains(MARK)) || word.starts_with(&format!("--{MARK}"))
         };
-        let is_cut = command.ends_with('…');
+        let is_cut = ["…", "..."].iter().any(|cut| command.ends_with(cut));
         if is_cut || !shell::words(command).is_ok_and(|words| !words.iter().any(is_astray)) {
             self.add(Fault::ChangedCommand, reader, command);
         }

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::commands::OWN_APPS;
 use super::findings::{Fault, Findings};
+use super::values::MARK;
 use crate::support::cluster::IMAGE;
 use crate::support::machine::Ended;
 use crate::support::process::Sampan;
@@ -110,10 +111,10 @@ impl<'a> Owner<'a> {
                 .lines()
                 .filter(|line| !line.trim_start().starts_with("severity:"));
             let is_steady = |word: &&str| {
-                !word.contains(|c: char| c.is_ascii_digit())
-                    && !["second", "minute", "hour"]
-                        .iter()
-                        .any(|unit| word.starts_with(unit))
+                let mut units = ["second", "minute", "hour"].iter();
+                let is_figure = word.contains(|c: char| c.is_ascii_digit())
+                    || units.any(|unit| word.starts_with(unit));
+                !is_figure || word.contains(MARK)
             };
             Vec::from_iter(lines.flat_map(str::split_whitespace).filter(is_steady)).join(" ")
         };

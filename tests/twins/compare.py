@@ -38,5 +38,5 @@ def first_difference(seed: int, scenario: Scenario, theirs: Trace, ours: Trace) 
         lines = [line for line in lines if not is_kept(line, situation)]
         if lines:
             lines.sort(key=lambda line: line.split(maxsplit=1)[1])
-            return Failure(seed, situation.steps, tuple(lines), parting(situation))
+            return Failure(seed, situation.steps, tuple(lines), parting(lines, situation))
     return None

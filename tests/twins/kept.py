@@ -49,22 +49,28 @@ RACES: dict[str, tuple[str, Callable[[Situation], set[str]]]] = {
         (r"status.conditions.NamespaceDeletionContentFailure=", situations.namespaces_awaiting_pods),
 }
 
-# Deliberate or newer differences after which the sides go separate ways, so that the scenario ends there.
-PARTINGS: dict[str, Callable[[Situation], bool]] = {
+# What a StatefulSet's Pods bear on. Other workloads are not among it.
+AROUND_STATEFUL_SET = (r"StatefulSet/|ControllerRevision/|Pod/\w+-\d+ |PersistentVolume|Endpoint|PodDisruptionBudget/"
+                       r"|Namespace/")
+
+# Deliberate or newer differences after which the sides go separate ways, so that the scenario ends there. The pattern gives
+# the subjects that may differ at that step: a difference in any other is still a failure.
+PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
     "A StatefulSet deletes a finished Pod that it no longer needs, even if a lower one is unhealthy":
-        situations.has_finished_surplus_pod,
+        (AROUND_STATEFUL_SET, situations.has_finished_surplus_pod),
     "A StatefulSet that is being deleted gets no new revision":
-        situations.has_edited_deleting_set,
+        (AROUND_STATEFUL_SET, situations.has_edited_deleting_set),
     "Which Pods a parallel StatefulSet still creates when the name of one is taken":
-        situations.has_taken_name,
+        (AROUND_STATEFUL_SET, situations.has_taken_name),
     "A StatefulSet's retention policy also reaches the claims of a Pod that is not ready":
-        situations.has_other_owner_for_unready_pod,
+        (AROUND_STATEFUL_SET, situations.has_other_owner_for_unready_pod),
     "Newer: maxUnavailable holds a parallel StatefulSet's rollout up while any Pod is down":
-        situations.rolls_beside_unready_pod,
+        (AROUND_STATEFUL_SET, situations.rolls_beside_unready_pod),
+    # Any kind of workload may have had a Pod there.
     "The Pods of a silent node become unready even if it was not ready before":
-        situations.has_silenced_unready_node,
+        (r"", situations.has_silenced_unready_node),
     "A container that exits with 0 when its sandbox is replaced runs again, even behind init containers":
-        situations.has_restarted_behind_init_containers,
+        (r"Pod/|Container/|Process/|Step/", situations.has_restarted_behind_init_containers),
 }
 
 
@@ -75,6 +81,8 @@ def is_kept(line: str, situation: Situation) -> bool:
             or any(re.match(pattern, fact) and subject in subjects(situation) for pattern, subjects in RACES.values()))
 
 
-def parting(situation: Situation) -> str | None:
-    """The reason for which the sides have parted, if it is a kept one."""
-    return next((reason for reason, applies in PARTINGS.items() if applies(situation)), None)
+def parting(lines: list[str], situation: Situation) -> str | None:
+    """The reason for which the sides have parted, if it is a kept one and accounts for all these lines."""
+    subjects = [line.split(maxsplit=1)[1] for line in lines]
+    return next((reason for reason, (pattern, applies) in PARTINGS.items()
+                 if applies(situation) and all(re.match(pattern, subject) for subject in subjects)), None)

@@ -123,12 +123,15 @@ impl Machine {
         command
             .arg(format!("--target={}", self.holder.id()))
             .args(["--mount", "--net", "--", program])
-            .env_remove("SAMPAN_TEST_TOOLS")
-            .env_remove("SAMPAN_TEST_LONG")
-            .env_remove("SAMPAN_TEST_RUNTIME")
             .env("SAMPAN_KUBECTL_URL", format!("{WEB_URL}/kubernetes"))
             .env("SAMPAN_CRICTL_URL", format!("{WEB_URL}/cri-tools"))
             .env("SAMPAN_SKIP_KUBECTL", "1");
+        // The installer would take these for options of the service.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"SAMPAN_TEST_") {
+                command.env_remove(name);
+            }
+        }
         for name in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {
             command.env_remove(name).env_remove(name.to_lowercase());
         }

@@ -114,7 +114,7 @@ fn a_node_takes_crun_where_it_works_and_falls_back_to_runc() {
         why.args(["why", "pod/faulty", "-n", scene.namespace()]);
         let said = output(why.env("KUBECONFIG", node.server.kubeconfig())).stdout;
         let said = String::from_utf8_lossy(&said).into_owned();
-        let is_explained = said.contains("cannot start: executable file `/nothing` not found");
+        let is_explained = said.contains("cannot start: executable file '/nothing' not found");
         is_explained.then_some(()).ok_or(said)
     });
     scene.kubectl("delete pod faulty");

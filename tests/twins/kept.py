@@ -47,6 +47,8 @@ RACES: dict[str, tuple[str, Callable[[Situation], set[str]]]] = {
         (r"status\.", situations.sets_with_frozen_status),
     "A Namespace reports a failure once a Pod has outlasted its grace period":
         (r"status.conditions.NamespaceDeletionContentFailure=", situations.namespaces_awaiting_pods),
+    "A budget that cannot be calculated keeps the counts of the last moment at which it could":
+        (r"status.(currentHealthy|desiredHealthy|expectedPods)=", situations.failing_budgets),
 }
 
 # What a StatefulSet's Pods bear on. Other workloads are not among it.
@@ -66,6 +68,8 @@ PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
         (AROUND_STATEFUL_SET, situations.has_other_owner_for_unready_pod),
     "Newer: maxUnavailable holds a parallel StatefulSet's rollout up while any Pod is down":
         (AROUND_STATEFUL_SET, situations.rolls_beside_unready_pod),
+    "A volume that is being deleted is bound to its claim again if its claimRef is cleared":
+        (r"PersistentVolume", situations.has_unbound_deleting_volume),
     # Any kind of workload may have had a Pod there.
     "The Pods of a silent node become unready even if it was not ready before":
         (r"", situations.has_silenced_unready_node),

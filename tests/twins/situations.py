@@ -55,6 +55,11 @@ def namespaces_awaiting_pods(situation: Situation) -> set[str]:
     return deleting(situation, "Namespace") if deleting(situation, "Pod") else set()
 
 
+def failing_budgets(situation: Situation) -> set[str]:
+    pattern = r"(PodDisruptionBudget/\w+): status.conditions.DisruptionAllowed=False SyncFailed"
+    return find(situation.theirs & situation.ours, pattern)
+
+
 def has_finished_surplus_pod(situation: Situation) -> bool:
     """Whether only upstream has kept a finished Pod outside its StatefulSet's ordinals."""
     only_theirs = situation.theirs - situation.ours
@@ -97,6 +102,15 @@ def rolls_beside_unready_pod(situation: Situation) -> bool:
         return is_unfinished and bool(spared) and bool(unready_pods(ours, name))
 
     return any(map(is_held_up, parallel_sets(situation)))
+
+
+def has_unbound_deleting_volume(situation: Situation) -> bool:
+    """Whether the last step has cleared the claimRef of such a volume, and upstream has then removed it."""
+    last = situation.steps[-1]
+    subject = f"PersistentVolume/{last.name}"
+    return (last.verb == "patch" and last.arguments.get("spec") == {"claimRef": None}
+            and f"{subject}: deleted" in situation.theirs
+            and f"{subject}: status.phase=Bound" in situation.ours)
 
 
 def has_silenced_unready_node(situation: Situation) -> bool:

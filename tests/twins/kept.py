@@ -39,8 +39,16 @@ NEWER = {
         r"upstream Job/\S+ suspended: status.startTime=",
 }
 
-# Where upstream's outcome depends on timing. The pattern holds only for the subjects that the function returns.
-RACES: dict[str, tuple[str, Callable[[Situation], set[str]]]] = {
+# The pattern is for a fact, and holds only for the subjects that the function returns.
+Conditional = dict[str, tuple[str, Callable[[Situation], set[str]]]]
+
+DELIBERATE_IN_PLACES: Conditional = {
+    "The mount point of a nested volume is made only when its container starts":
+        (r"directory=\S+/(below|in\d+) ", situations.processes_beside_refused_container),
+}
+
+# Where upstream's outcome depends on timing.
+RACES: Conditional = {
     "A StatefulSet that is being deleted may or may not notice that its current revision is gone":
         (r"status.current(Revision|Replicas)=", situations.sets_losing_revisions),
     "Its status stops wherever it is once a revision is orphaned, or cannot be restored":
@@ -74,7 +82,7 @@ PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
     "The Pods of a silent node become unready even if it was not ready before":
         (r"", situations.has_silenced_unready_node),
     "A container that exits with 0 when its sandbox is replaced runs again, even behind init containers":
-        (r"Pod/|Container/|Process/|Step/", situations.has_restarted_behind_init_containers),
+        (r"Pod/|Container/|Process/|Step/|Disk", situations.has_restarted_behind_init_containers),
 }
 
 
@@ -82,7 +90,8 @@ def is_kept(line: str, situation: Situation) -> bool:
     line = " ".join(line.split())
     subject, _, fact = line.partition(" ")[2].partition(": ")
     return (any(re.match(pattern, line) for pattern in (DELIBERATE | NEWER).values())
-            or any(re.match(pattern, fact) and subject in subjects(situation) for pattern, subjects in RACES.values()))
+            or any(re.match(pattern, fact) and subject in subjects(situation)
+                   for pattern, subjects in (DELIBERATE_IN_PLACES | RACES).values()))
 
 
 def parting(lines: list[str], situation: Situation) -> str | None:

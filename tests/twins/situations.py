@@ -60,6 +60,11 @@ def failing_budgets(situation: Situation) -> set[str]:
     return find(situation.theirs & situation.ours, pattern)
 
 
+def processes_beside_refused_container(situation: Situation) -> set[str]:
+    pods = find(situation.theirs & situation.ours, r"Container/(\w+)/\w+: state=waiting CreateContainerConfigError")
+    return {process for pod in pods for process in find(situation.theirs, rf"(Process/{pod}/\w+): ")}
+
+
 def has_finished_surplus_pod(situation: Situation) -> bool:
     """Whether only upstream has kept a finished Pod outside its StatefulSet's ordinals."""
     only_theirs = situation.theirs - situation.ours

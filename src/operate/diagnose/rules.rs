@@ -43,6 +43,7 @@ mod routes;
 mod scaling;
 mod scheduling;
 pub(crate) mod service;
+mod source_ranges;
 mod spare_ports;
 mod suspects;
 mod traffic;

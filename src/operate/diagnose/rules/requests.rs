@@ -7,10 +7,11 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::routes::{self, Route};
+use super::source_ranges::SourceRanges;
 use super::{certificates, container, load_balancer, node, pod, service};
 use crate::facts::{Failure, Query};
 use crate::foreign::{self, Origin, Sign};
-use crate::json::{Json, join, plain};
+use crate::json::{Json, join};
 use crate::kind::Kind;
 use crate::probe::{Exchange, Probe, Reply, Response};
 use crate::problems::INGRESS_PORTS_CHECK;
@@ -390,17 +391,15 @@ impl Trial<'_, '_> {
                 "a request to {via}, which cannot be tried from here ({why})"
             )));
         }
-        let ranges = self.object.list("spec.loadBalancerSourceRanges");
-        let annotated = self
-            .object
-            .annotation("service.beta.kubernetes.io/load-balancer-source-ranges");
-        let hint = if !ranges.is_empty() {
-            format!(
-                "loadBalancerSourceRanges admits only {}",
-                join(ranges.iter().map(plain))
-            )
-        } else if let Some(ranges) = annotated.filter(|text| !text.trim().is_empty()) {
-            format!("its annotation load-balancer-source-ranges admits only {ranges}")
+        let hint = if let Some(ranges) = self.source_ranges(via) {
+            // That is what the owner has asked for, unless they ask why this URL fails.
+            let is_excluded = exchange.source.is_some_and(|own| !ranges.admits(own));
+            if is_excluded && self.reader.url.is_none() {
+                return Err(self.reader.mark_unchecked(format!(
+                    "a request to {via}, which cannot be tried from here ({ranges})"
+                )));
+            }
+            ranges.to_string()
         } else if self.object.text("spec.externalTrafficPolicy") == "Local" {
             "with externalTrafficPolicy: Local, only nodes that run one of its Pods serve it"
                 .to_owned()
@@ -411,6 +410,18 @@ impl Trial<'_, '_> {
         };
         let cause = format!("{} cannot be reached at {via}: {why}; {hint}", self.title());
         Ok(Some(self.finding(cause)))
+    }
+
+    /// Those of the Service itself, or of the one in front of a route's ingress controller.
+    fn source_ranges(&self, via: SocketAddr) -> Option<SourceRanges<'_>> {
+        if self.is_direct() {
+            return SourceRanges::of(self.object);
+        }
+        let services = self.reader.list_detail(Kind::Service, "").iter();
+        services
+            .filter(|one| service::has_port(one, via.port()))
+            .filter(|one| service::external_addresses(one).contains(&via.ip()))
+            .find_map(SourceRanges::of)
     }
 
     /// The first Service of the route, one of its ready Pods, and the port there.

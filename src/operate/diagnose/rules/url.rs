@@ -1,12 +1,13 @@
 //! A URL, from its name to the route, Service or Pod that serves it.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use sampan_message::command;
 use serde_json::Value;
 
 use super::requests::{self, Trial};
 use super::routes::{self, Route};
+use super::source_ranges::SourceRanges;
 use super::{examine, is_listable, service};
 use crate::facts::Query;
 use crate::json::{Json, join};
@@ -14,6 +15,8 @@ use crate::kind::{Kind, Subject};
 use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer};
 use crate::url::Url;
+
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 pub(super) const ROUTE_KINDS: [Kind; 3] = [Kind::Ingress, Kind::IngressRoute, Kind::HTTPRoute];
 
@@ -90,6 +93,14 @@ pub(super) fn explain(reader: &Reader<'_>, url: &Url) -> Outcome {
     if let Some((service, address)) = exposed.filter(|_| !(is_standard && has_routes)) {
         return Ok(examine(reader, Kind::Service, &service)
             .or_else(|| request(reader, Kind::Service, &service, address, url)));
+    }
+    if !is_standard
+        && addresses.contains(&LOOPBACK)
+        && let Some(service) = on_loopback(services, &nodes, url.port)
+    {
+        return Ok(closed_on_loopback(&service, url)
+            .or_else(|| examine(reader, Kind::Service, &service))
+            .or_else(|| request(reader, Kind::Service, &service, LOOPBACK, url)));
     }
     if let Some((pod, address)) = on_host_port(reader, &addresses, url.port) {
         return Ok(examine(reader, Kind::Pod, pod)
@@ -220,6 +231,27 @@ fn exposed_by(
                     .then(|| (service::narrowed(one, is_it), *address))
             })
     })
+}
+
+/// The LoadBalancer that has this port on the nodes' addresses, and so on their 127.0.0.1.
+fn on_loopback(services: &[Value], nodes: &[IpAddr], port: u16) -> Option<Value> {
+    let (service, _) = exposed_by(services, &[], nodes, port)?;
+    (service.text("spec.type") == "LoadBalancer").then_some(service)
+}
+
+fn closed_on_loopback(service: &Value, url: &Url) -> Option<Finding> {
+    let ranges = SourceRanges::of(service).filter(|ranges| !ranges.admits(LOOPBACK))?;
+    let cause = format!(
+        "Service {} is closed at {}: {ranges}",
+        service.name(),
+        url.authority()
+    );
+    Some(Finding::about(
+        Layer::Service,
+        cause,
+        Kind::Service,
+        service,
+    ))
 }
 
 fn on_host_port<'a>(

@@ -301,6 +301,41 @@ async fn a_pool_address_is_not_trusted_because_a_node_reaches_it() {
     }
 }
 
+/// A LoadBalancer on the node's port 8081, with these source ranges.
+fn restricted(server: fn(&Probe) -> Exchange, ranges: &[&str]) -> World {
+    let ports = json!([{"port": 8081, "targetPort": 8080}]);
+    let spec = json!({"type": "LoadBalancer", "ports": ports, "loadBalancerSourceRanges": ranges});
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+    routed(server).service(json!({"spec": spec, "status": status}))
+}
+
+#[tokio::test(start_paused = true)]
+async fn source_ranges_that_leave_this_machine_out_are_no_outage() {
+    let dropped = |probe: &Probe| Exchange {
+        source: "192.0.2.1".parse().ok(),
+        ..refused(probe)
+    };
+    let closed = restricted(dropped, &["192.0.2.9/32"]);
+    let words = "admits only 192.0.2.9/32";
+    closed.expect("svc/web", Layer::None, words).await;
+    closed
+        .expect("http://192.0.2.1:8081", Layer::Service, words)
+        .await;
+    restricted(dropped, &["192.0.2.0/24"])
+        .expect("svc/web", Layer::Service, "cannot be reached")
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_load_balancer_is_known_to_answer_on_loopback() {
+    let url = "http://127.0.0.1:8081";
+    let answers = |_: &Probe| response(200, "");
+    restricted(answers, &[]).expect(url, Layer::None, "").await;
+    restricted(answers, &["192.0.2.0/24"])
+        .expect(url, Layer::Service, "is closed at 127.0.0.1:8081")
+        .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_ingress_route_is_compiled_followed_and_tried() {
     let route = |service: &str| json!({"spec": {"routes": [{"match": "Host(`a.test`) && PathPrefix(`/x`)", "services": [{"name": service, "port": 80}]}]}});

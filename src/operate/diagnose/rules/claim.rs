@@ -15,6 +15,9 @@ use crate::text::pod_title;
 const CLAIM: Kind = Kind::PersistentVolumeClaim;
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+/// Sampan leaves a class of this name alone if it was created with this provisioner.
+const LOCAL_PATH_CLASS: &str = "local-path";
+const K3S_PROVISIONER: &str = "rancher.io/local-path";
 
 pub(super) const RULES: &[Rule] = &[
     (
@@ -208,6 +211,9 @@ fn unbound(reader: &Reader<'_>, claim: &Value) -> Outcome {
             "no PersistentVolume matches it, and it has no StorageClass that provisions one"
                 .to_owned()
         }
+        None if provisioner == K3S_PROVISIONER && class_name(claim) == LOCAL_PATH_CLASS => format!(
+            "the StorageClass {LOCAL_PATH_CLASS} is not Sampan's, and its provisioner {provisioner} has not created the volume; unless you run that provisioner, delete the class and restart the server, which then creates its own"
+        ),
         None => format!("the provisioner {provisioner} has not created its volume"),
     };
     let cause = format!(

@@ -102,6 +102,17 @@ async fn a_terminating_namespace_names_what_holds_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_claim_of_k3ss_own_class_says_how_to_get_ours_back() {
+    let claim = json!({"spec": {"storageClassName": "local-path"}, "status": {"phase": "Pending"}});
+    let class = json!({"provisioner": "rancher.io/local-path"});
+    World::healthy()
+        .with(Kind::PersistentVolumeClaim, "data", claim)
+        .with(Kind::StorageClass, "local-path", class)
+        .expect("pvc/data", Layer::Storage, "delete the class and restart")
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_claim_names_what_keeps_it_from_a_volume() {
     let claim = json!({"spec": {"storageClassName": "nfs", "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "2Gi"}}}});
     let volume = json!({"spec": {"storageClassName": "nfs", "accessModes": ["ReadWriteMany"], "capacity": {"storage": "2Gi"}}, "status": {"phase": "Available"}});

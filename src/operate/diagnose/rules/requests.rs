@@ -412,16 +412,19 @@ impl Trial<'_, '_> {
         Ok(Some(self.finding(cause)))
     }
 
-    /// Those of the Service itself, or of the one in front of a route's ingress controller.
+    /// Those that apply at `via`: of the Service itself, or of the one in front of a route's ingress controller.
     fn source_ranges(&self, via: SocketAddr) -> Option<SourceRanges<'_>> {
-        if self.is_direct() {
-            return SourceRanges::of(self.object);
-        }
-        let services = self.reader.list_detail(Kind::Service, "").iter();
+        let services = if self.is_direct() {
+            std::slice::from_ref(self.object)
+        } else {
+            self.reader.list_detail(Kind::Service, "")
+        };
         services
+            .iter()
             .filter(|one| service::has_port(one, via.port()))
             .filter(|one| service::external_addresses(one).contains(&via.ip()))
             .find_map(SourceRanges::of)
+            .filter(|ranges| ranges.apply_to(via.ip()))
     }
 
     /// The first Service of the route, one of its ready Pods, and the port there.

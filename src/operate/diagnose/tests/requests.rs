@@ -327,6 +327,40 @@ async fn source_ranges_that_leave_this_machine_out_are_no_outage() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn source_ranges_of_another_ip_family_excuse_no_outage() {
+    let dropped = |probe: &Probe| Exchange {
+        source: "192.0.2.1".parse().ok(),
+        ..refused(probe)
+    };
+    restricted(dropped, &["fd00::/8"])
+        .expect("svc/web", Layer::Service, "nothing listens there")
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn source_ranges_are_not_blamed_for_a_node_port() {
+    let ports = json!([{"port": 8081, "nodePort": 30081, "targetPort": 8080}]);
+    let spec =
+        json!({"type": "LoadBalancer", "ports": ports, "loadBalancerSourceRanges": ["10.0.0.0/8"]});
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+    let dropped = |probe: &Probe| match probe.url.port {
+        30081 => Exchange {
+            source: "192.0.2.1".parse().ok(),
+            ..refused(probe)
+        },
+        _ => response(200, ""),
+    };
+    routed(dropped)
+        .service(json!({"spec": spec, "status": status}))
+        .expect(
+            "http://192.0.2.1:30081",
+            Layer::Service,
+            "nothing listens there",
+        )
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_load_balancer_is_known_to_answer_on_loopback() {
     let url = "http://127.0.0.1:8081";
     let answers = |_: &Probe| response(200, "");

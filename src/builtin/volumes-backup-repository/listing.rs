@@ -15,6 +15,8 @@ use crate::restic::{Call, Restic};
 
 const LIST: [&str; 3] = ["snapshots", "--json", "--no-lock"];
 const SHORT_ID_LENGTH: usize = 8;
+/// How often a repository that keeps changing is listed before its gaps count as damage.
+const MAX_LISTINGS: usize = 4;
 
 /// What a warning of restic means for a listing.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,13 +45,41 @@ impl ListingGap {
     }
 }
 
+/// Whether restic has left out a snapshot.
+fn has_gaps(listing: &Listing) -> bool {
+    listing.unreadable.check_origins().is_err()
+}
+
+/// Repeats a listing with gaps if the repository has changed during it.
+///
+/// A listing takes no lock, so a prune or a change of tags can remove a snapshot before it is read, which looks like damage.
+/// Leaving that snapshot out would be wrong: a change of tags stores it under a new ID, which the listing may lack too.
+fn list_until_stable(
+    mut list_ids: impl FnMut() -> anyhow::Result<Vec<String>>,
+    mut read: impl FnMut(&[String]) -> anyhow::Result<Listing>,
+) -> anyhow::Result<Listing> {
+    let mut ids = list_ids()?;
+    for _ in 1..MAX_LISTINGS {
+        let listing = read(&ids)?;
+        if !has_gaps(&listing) {
+            return Ok(listing);
+        }
+        let later = list_ids()?;
+        if later == ids {
+            return Ok(listing);
+        }
+        ids = later;
+    }
+    read(&ids)
+}
+
 impl Restic {
     /// Takes no lock, so that a dead cluster's stale lock does not block its restore.
     pub fn list(&self) -> anyhow::Result<Listing> {
         let listing = self.list_expecting(&[])?;
-        if self.has_cache && listing.unreadable.check_origins().is_err() {
-            // The damage may be in the cache.
-            return self.uncached().list_expecting(&[]);
+        if has_gaps(&listing) {
+            // The damage may be in the cache, or a snapshot may just have been removed.
+            return self.list_verified();
         }
         Ok(listing)
     }
@@ -67,7 +97,10 @@ impl Restic {
     /// does not depend on the wording of restic's warnings.
     pub fn list_verified(&self) -> anyhow::Result<Listing> {
         let restic = self.uncached();
-        restic.list_expecting(&restic.list_files("snapshots")?)
+        list_until_stable(
+            || Ok(restic.list_files("snapshots")?),
+            |ids| restic.list_expecting(ids),
+        )
     }
 
     fn uncached(&self) -> Self {
@@ -114,7 +147,37 @@ impl Restic {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+
+    /// Whether the listing has gaps, and how often it was read. `states` are the IDs at each look at the repository.
+    fn outcome(states: &[&str], damaged: &str) -> (bool, usize) {
+        let (mut states, mut reads) = (states.iter(), 0);
+        let list_ids = || {
+            Ok(Vec::from_iter(
+                states.next().unwrap().chars().map(String::from),
+            ))
+        };
+        let listing = list_until_stable(list_ids, |ids| {
+            reads += 1;
+            let gaps = ids.iter().filter(|id| damaged.contains(id.as_str()));
+            Ok(Listing::new(&[], gaps.cloned().collect()))
+        });
+        (has_gaps(&listing.unwrap()), reads)
+    }
+
+    #[test]
+    fn a_gap_is_damage_only_if_its_snapshot_stays() {
+        assert_eq!(outcome(&["ab"], ""), (false, 1));
+        assert_eq!(outcome(&["ab", "ac"], "b"), (false, 2));
+        assert_eq!(outcome(&["ab", "ac", "a"], "bc"), (false, 3));
+        assert_eq!(outcome(&["ab", "ab"], "b"), (true, 1));
+        assert_eq!(outcome(&["ab", "abc", "abc"], "b"), (true, 2));
+        assert_eq!(
+            outcome(&["b", "bc", "bcd", "bcde"], "b"),
+            (true, MAX_LISTINGS)
+        );
+    }
 
     #[test]
     fn the_warnings_of_each_version_are_gaps() {

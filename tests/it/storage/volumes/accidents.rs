@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::{claim, json_of, path_of, sampan, set_up, succeed, wait_for_text};
+use super::{claim, json_of, path_of, restic, sampan, set_up, succeed, wait_for_text};
 use crate::support::cluster::{IMAGE, wait_ready};
 use crate::support::machine::fails;
 use crate::support::process::{ANY_DISK, Sampan};
@@ -22,19 +22,27 @@ restic "$@" --exclude=note
 exit 3
 "#;
 
+/// Gives the snapshots of the cluster new IDs just before the first listing, as a node does with those of a failed attempt.
+const RETAGGING_RESTIC: &str = r#"#!/bin/sh -e
+PATH=${PATH#*:}
+case " $* " in *" snapshots "*) [ -e "$0.done" ] || { : >"$0.done"; restic tag --no-cache --host=cluster --add=retagged >/dev/null; } ;; esac
+exec restic "$@"
+"#;
+
+/// Returns a `PATH` on which `script` is restic.
+fn wrap_restic(directory: &Path, script: &str) -> String {
+    let wrapper = directory.join("restic");
+    fs::write(&wrapper, script).unwrap();
+    fs::set_permissions(wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+    format!("{}:{}", directory.display(), std::env::var("PATH").unwrap())
+}
+
 #[test]
 fn accidents_lose_no_data() {
     let (scratch, [machine, _peer]) = (Scratch::new("vacc"), netns::pair());
     let (directory, repository) = (scratch.path().join("a"), scratch.path().join("repository"));
     image::write(&directory.join("d/agent/images/web.tar"), &[IMAGE]);
-    let wrapper = scratch.path().join("restic");
-    fs::write(&wrapper, FAILING_RESTIC).unwrap();
-    fs::set_permissions(wrapper, fs::Permissions::from_mode(0o755)).unwrap();
-    let path = format!(
-        "{}:{}",
-        scratch.path().display(),
-        std::env::var("PATH").unwrap()
-    );
+    let path = wrap_restic(scratch.path(), FAILING_RESTIC);
     let options = [
         "--node-name=a".to_owned(),
         ANY_DISK.to_owned(),
@@ -62,6 +70,7 @@ fn accidents_lose_no_data() {
     a_snapshot_brings_the_labels_back(server, &snapshot);
     succeed(server, "volume backup");
     succeed(server, &format!("backup rehearse {password}"));
+    a_snapshot_that_is_replaced_during_a_listing_is_no_damage(server, &repository);
     a_damaged_index_fails_the_check(server, &repository);
     a_damaged_pack_withholds_only_its_file(server, &repository);
 }
@@ -291,6 +300,14 @@ fn files_in(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path())
+}
+
+fn a_snapshot_that_is_replaced_during_a_listing_is_no_damage(server: &Sampan, repository: &Path) {
+    let scratch = Scratch::new("retag");
+    let path = wrap_restic(scratch.path(), RETAGGING_RESTIC);
+    run(sampan(server, "backup prune").env("PATH", path));
+    let stored = run(restic(repository).args(["snapshots", "--json", "--no-lock"]));
+    assert!(stored.contains("retagged"), "{stored}");
 }
 
 fn a_damaged_index_fails_the_check(server: &Sampan, repository: &Path) {

@@ -22,10 +22,10 @@ restic "$@" --exclude=note
 exit 3
 "#;
 
-/// Gives the snapshots of the cluster new IDs just before the first listing, as a node does with those of a failed attempt.
+/// Gives the snapshots of the cluster new IDs just before they are first read, as a node does with those of a failed attempt.
 const RETAGGING_RESTIC: &str = r#"#!/bin/sh -e
 PATH=${PATH#*:}
-case " $* " in *" snapshots "*) [ -e "$0.done" ] || { : >"$0.done"; restic tag --no-cache --host=cluster --add=retagged >/dev/null; } ;; esac
+case " $* " in *" snapshots --json "*) [ -e "$0.done" ] || { : >"$0.done"; restic tag --no-cache --host=cluster --add=retagged >/dev/null; } ;; esac
 exec restic "$@"
 "#;
 

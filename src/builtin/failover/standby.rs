@@ -159,7 +159,15 @@ pub(crate) async fn run(cluster: &Cluster) {
 }
 
 fn is_too_large(cluster: &Cluster) -> bool {
-    cluster.nodes.count() > MAX_NODES || cluster.pods.count() > MAX_PODS
+    // The plain count decodes nothing, and settles it for a small cluster.
+    cluster.nodes.count() > MAX_NODES
+        || (cluster.pods.count() > MAX_PODS && has_too_many_pods(cluster.pods.iter(None)))
+}
+
+/// Finished Pods do not count: a round leaves them out, and evictions can leave thousands behind on a few nodes.
+fn has_too_many_pods(pods: impl Iterator<Item = Arc<Pod>>) -> bool {
+    let mut unfinished = pods.filter(|pod| !pod::is_terminal_phase(pod::phase(pod)));
+    unfinished.nth(MAX_PODS).is_some()
 }
 
 /// A Pod whose readiness flaps needs no new standby.
@@ -341,6 +349,22 @@ async fn fetch(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finished_pods_do_not_count_towards_the_limit() -> serde_json::Result<()> {
+        for (phase, count, is_too_many) in [
+            ("Running", MAX_PODS, false),
+            ("Running", MAX_PODS + 1, true),
+            ("Pending", MAX_PODS + 1, true),
+            ("Failed", MAX_PODS + 1, false),
+            ("Succeeded", MAX_PODS + 1, false),
+        ] {
+            let pod = serde_json::from_value::<Pod>(json!({"status": {"phase": phase}}))?;
+            let pods = std::iter::repeat_n(Arc::new(pod), count);
+            assert_eq!(has_too_many_pods(pods), is_too_many, "{count} {phase}");
+        }
+        Ok(())
+    }
 
     #[test]
     fn a_remote_node_stands_by_only_for_its_own_site() -> serde_json::Result<()> {

@@ -1,5 +1,6 @@
 //! The one list of problems that `sampan status`, `sampan check`, `sampan why`, the dashboard and the messages show.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use jiff::Timestamp;
@@ -155,6 +156,8 @@ pub struct ProblemList {
     pub problems: Vec<Problem>,
     /// False while the API server or the store is out. A problem that is missing from the list may then still exist.
     pub is_complete: bool,
+    /// The nodes of which all required facts were read, even if the list is incomplete.
+    pub examined_nodes: BTreeSet<String>,
     /// What was not tried or could not be read.
     pub unchecked: Vec<String>,
     /// Starts, rollouts and upgrades, which become problems only if they last.
@@ -164,6 +167,15 @@ pub struct ProblemList {
 }
 
 impl ProblemList {
+    /// Whether the problem with this key would be listed if it existed. A server that lacks the memory for all Pods
+    /// never has a complete list, but it still sees whether a node is down.
+    pub fn covers(&self, key: &str) -> bool {
+        let node = key
+            .strip_prefix("node/")
+            .and_then(|rest| rest.strip_suffix("/down"));
+        self.is_complete || node.is_some_and(|node| self.examined_nodes.contains(node))
+    }
+
     /// What became of a problem that has left the list. `affects` has the [`Subject::arguments`] of what it affected.
     pub fn recovery(&self, affects: &[String]) -> Recovery {
         if !self.is_complete {

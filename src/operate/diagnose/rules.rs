@@ -294,6 +294,13 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
     list.is_complete = healthy.is_healthy()
         && !diagnoses.iter().any(is_unread)
         && cluster::require_members(&reader).is_ok();
+    list.examined_nodes = diagnoses
+        .iter()
+        .filter(|diagnosis| !is_unread(diagnosis))
+        .filter_map(|diagnosis| diagnosis.subject.as_ref())
+        .filter(|subject| subject.kind == Kind::Node)
+        .map(|subject| subject.name.clone())
+        .collect();
     list.unchecked = unchecked;
     if list.is_complete {
         list.apps = apps::list(&reader, namespace, &diagnoses, &list, &checks);

@@ -300,9 +300,7 @@ impl Ledger {
         self.resolved
             .retain(|_, one| (0..RELAPSE_WINDOW).contains(&(now - one.at)));
         self.track(list, now);
-        if list.is_complete {
-            self.resolve(list, now);
-        }
+        self.resolve(list, now);
         self.announce(list, targets, now);
         self.trim_outbox();
     }
@@ -382,7 +380,7 @@ impl Ledger {
         for (key, tracked) in &mut self.problems {
             // The clock may have been set back.
             tracked.first_seen = tracked.first_seen.min(now);
-            let is_absent = list.is_complete && !may_exist(key, tracked, list);
+            let is_absent = list.covers(key) && !may_exist(key, tracked, list);
             tracked.absent_since = is_absent.then(|| tracked.absent_since.unwrap_or(now).min(now));
         }
         self.problems

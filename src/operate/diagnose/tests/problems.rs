@@ -795,6 +795,25 @@ async fn a_failing_target_is_listed_also_inside_a_server() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_is_examined_without_the_list_of_pods() {
+    let too_large = |kind: Kind| {
+        World::healthy().responding(Query::List(kind, String::new()), Err(Failure::TooLarge))
+    };
+    let list = too_large(Kind::Pod).overview(true).await.list;
+    assert!(list.covers("node/pi/down"), "{list:?}");
+    assert!(!list.covers("deployment/shop/db"), "{list:?}");
+
+    let stale = json!({"spec": {"renewTime": ago(60)}});
+    let down = too_large(Kind::Pod).with(Kind::Lease, "pi", stale);
+    let list = down.overview(true).await.list;
+    let mut keys = list.problems.iter().map(|problem| &problem.key);
+    assert!(keys.any(|key| key == "node/pi/down"), "{list:?}");
+
+    let list = too_large(Kind::Node).overview(true).await.list;
+    assert!(!list.covers("node/pi/down"), "{list:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn servers_whose_state_is_unknown_are_not_called_healthy() {
     let without_report = json!({"members": [
         {"name": "pi", "voter": true, "leader": false},

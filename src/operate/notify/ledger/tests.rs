@@ -212,6 +212,22 @@ fn an_incomplete_list_ends_no_problem() {
 }
 
 #[test]
+fn an_incomplete_list_ends_the_outage_of_an_examined_node() {
+    let incomplete = |keys: &[&str]| ProblemList {
+        problems: keys.iter().map(|key| problem(key)).collect(),
+        examined_nodes: ["b".to_owned()].into(),
+        ..ProblemList::default()
+    };
+    let down = incomplete(&["node/b/disk", "node/b/down", "node/c/down"]);
+    let mut run = Run::new();
+    run.see_list(&down, 100).see_list(&incomplete(&[]), 100);
+    assert_eq!(
+        run.see_list(&down, 100).messages[1..],
+        ["130 -node/b/down", "260 +node/b/down"]
+    );
+}
+
+#[test]
 fn a_problem_is_not_over_while_its_app_starts_or_its_node_is_down() {
     let mut starting = complete(Vec::new());
     starting.in_progress.push(problem("a"));

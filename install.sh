@@ -223,9 +223,9 @@ build_quick() {
 }
 
 # The memory that the profile `dist` needs, in GiB: the peak of its link, which is one process, and a margin.
-# That peak was 6.2 GB for this machine's architecture, and 9.1 GB for arm64 with the standard library built from source.
+# That peak was 6.2 GB for this machine's architecture, and 16.4 GB for arm64 with the standard library built from source.
 dist_memory_native=7
-dist_memory_cross=10
+dist_memory_cross=16
 
 # Prints the whole GiB of memory that a build can have, or nothing if that is unknown.
 available_memory() {

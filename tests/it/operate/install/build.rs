@@ -109,10 +109,10 @@ fn the_profile_follows_the_memory_that_the_link_needs() {
     for (meminfo, mac_gib, is_cross, expected) in [
         (available(6), "", "0", "release"),
         (available(7), "", "0", "dist"),
-        (available(9), "", "1", "release"),
-        (available(10), "", "1", "dist"),
-        (String::new(), "8", "1", "release"),
-        (String::new(), "16", "1", "dist"),
+        (available(15), "", "1", "release"),
+        (available(16), "", "1", "dist"),
+        (String::new(), "16", "1", "release"),
+        (String::new(), "24", "1", "dist"),
         (String::new(), "", "1", "release"),
     ] {
         set_meminfo(&machine, &meminfo);

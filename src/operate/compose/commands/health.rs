@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sampan_api::json::Json as _;
+use sampan_kubelet::runtime::shims::is_stalled_start;
 use serde_json::Value;
 
 use super::api::{container_status, counterpart, has_finished, label, uid, workload_of};
@@ -253,14 +254,14 @@ impl Observation {
     /// How long a Pod's containers may take to be created: without a warning, for as long as a pull takes.
     ///
     /// A warning may no longer hold if it is from before this command, such as one of the wait for a restore, or if the
-    /// Pod's sandbox has since come up.
+    /// Pod's sandbox has since come up. One about a shim that responded late only shows that the node is busy.
     fn start_timeout(&self, pod: &Value) -> Option<Duration> {
         let warnings = self.warnings.iter().filter(|event| {
             event.text("involvedObject.uid") == uid(pod) && event["reason"] != "FailedScheduling"
         });
         let has_sandbox = pod.holds("PodReadyToStartContainers").is_some();
         let timeouts = warnings.map(|event| match event.time("lastTimestamp") {
-            _ if has_sandbox => SLOW_TIMEOUT,
+            _ if has_sandbox || is_stalled_start(event.text("message")) => SLOW_TIMEOUT,
             Some(time) if time < self.began => SLOW_TIMEOUT,
             _ => STUCK_TIMEOUT,
         });
@@ -390,6 +391,22 @@ mod tests {
                 observation.start_timeout(&pod),
                 timeout.map(|_| SLOW_TIMEOUT)
             );
+        }
+    }
+
+    #[test]
+    fn a_busy_shim_does_not_make_a_slow_start_fail_soon() {
+        let pod = json!({"metadata": {"uid": "1"}});
+        for (cause, timeout) in [
+            ("remove pre-existing socket: device busy", SLOW_TIMEOUT),
+            ("no such file or directory", STUCK_TIMEOUT),
+        ] {
+            let message = format!("Failed to create pod sandbox: failed to start shim: {cause}");
+            let observation = Observation {
+                warnings: vec![json!({"involvedObject": {"uid": "1"}, "message": message})],
+                ..Observation::default()
+            };
+            assert_eq!(observation.start_timeout(&pod), Some(timeout), "{cause}");
         }
     }
 

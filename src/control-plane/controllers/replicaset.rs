@@ -134,14 +134,17 @@ impl<S: PodSet> Controller<Settings> for PodSetController<S> {
 impl<S: PodSet> PodSetController<S> {
     /// Counts the active pods by node of all sets that the set's owner owns.
     fn crowd(&self, set: &Arc<S>) -> HashMap<String, usize> {
-        let related = match owner::controller_of(set.metadata()) {
-            Some(reference) => self.sets.by_owner(&reference.uid),
-            None => vec![Arc::clone(set)],
-        };
+        let related = related_sets(&**set, |uid| self.sets.by_owner(uid));
         let owned = |set: &Arc<S>| self.pods.by_owner(owner::uid(set.metadata()));
         let pods: Vec<Arc<Pod>> = related.iter().flat_map(owned).collect();
         pods::active_by_node(&pods)
     }
+}
+
+/// The sets whose Pods count when a scale-down prefers crowded nodes. As upstream, a set without an owner has none, not
+/// even itself, so its youngest Pods go first.
+fn related_sets<S: PodSet>(set: &S, owned_by: impl FnOnce(&str) -> Vec<Arc<S>>) -> Vec<Arc<S>> {
+    owner::controller_of(set.metadata()).map_or_else(Vec::new, |owner| owned_by(&owner.uid))
 }
 
 impl<S: PodSet> Observed<S> {

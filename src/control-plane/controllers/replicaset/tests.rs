@@ -49,6 +49,19 @@ fn plan(observed: &Observed<ReplicaSet>) -> Plan {
 }
 
 #[test]
+fn only_a_set_with_an_owner_prefers_crowded_nodes_in_a_scale_down() {
+    let siblings = |uid: &str| {
+        assert_eq!(uid, "uid-web");
+        vec![Arc::new(set(1)), Arc::new(set(2))]
+    };
+    let mut child = set(1);
+    assert!(related_sets(&child, siblings).is_empty());
+
+    child.metadata.owner_references = Some(vec![owner::controller_reference(&set(1))]);
+    assert_eq!(related_sets(&child, siblings).len(), 2);
+}
+
+#[test]
 fn missing_pods_are_created() {
     let set = set(3);
     let pods = vec![owned(&set, "a")];

@@ -57,6 +57,9 @@ RACES: Conditional = {
         (r"status.conditions.NamespaceDeletionContentFailure=", situations.namespaces_awaiting_pods),
     "A budget that cannot be calculated keeps the counts of the last moment at which it could":
         (r"status.(currentHealthy|desiredHealthy|expectedPods)=", situations.failing_budgets),
+    # Upstream looks a second after the deletion, and a simulated kubelet is faster than that.
+    "The deleted Pods whose going completes a Job count as failed only if they have already ended when it looks":
+        (r"status.failed=", situations.jobs_completed_by_deletion),
 }
 
 # What a StatefulSet's Pods bear on. Other workloads are not among it.
@@ -81,6 +84,8 @@ PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
     # Any kind of workload may have had a Pod there.
     "The Pods of a silent node become unready even if it was not ready before":
         (r"", situations.has_silenced_unready_node),
+    "The Pods of a node that reports Ready=False stay ready when the control plane restarts":
+        (r"", situations.has_restarted_beside_unready_node),
     "A container that exits with 0 when its sandbox is replaced runs again, even behind init containers":
         (r"Pod/|Container/|Process/|Step/|Disk", situations.has_restarted_behind_init_containers),
 }

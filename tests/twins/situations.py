@@ -60,6 +60,15 @@ def failing_budgets(situation: Situation) -> set[str]:
     return find(situation.theirs & situation.ours, pattern)
 
 
+def jobs_completed_by_deletion(situation: Situation) -> set[str]:
+    """The complete Jobs in a deleted Namespace that needed only one success, and do not count a terminating Pod as failed."""
+    common = situation.theirs & situation.ours
+    complete = find(common, r"(Job/[^:]+): status.conditions.Complete=True")
+    awaiting_failure = find(common, r"(Job/[^:]+): spec.podReplacementPolicy=Failed")
+    with_completions = find(common, r"(Job/[^:]+): spec.completions=")
+    return (complete & awaiting_failure) - with_completions if situation.has_deleted("Namespace") else set()
+
+
 def processes_beside_refused_container(situation: Situation) -> set[str]:
     pods = find(situation.theirs & situation.ours, r"Container/(\w+)/\w+: state=waiting CreateContainerConfigError")
     return {process for pod in pods for process in find(situation.theirs, rf"(Process/{pod}/\w+): ")}
@@ -124,6 +133,13 @@ def has_silenced_unready_node(situation: Situation) -> bool:
     reports = [step.arguments["ready"] for step in situation.steps if (step.verb, step.name) == ("report", last.name)]
     ready_pods = find(situation.theirs, rf"(Pod/.* {re.escape(last.name)} Running ready) [^:]+: kind=Pod")
     return last.verb == "power-off" and reports[-1:] == [False] and bool(ready_pods)
+
+
+def has_restarted_beside_unready_node(situation: Situation) -> bool:
+    """Whether the last step has restarted the control plane, and only Sampan still has a ready Pod on a node that is not ready."""
+    last_reports = {step.name: step.arguments["ready"] for step in situation.steps if step.verb == "report"}
+    with_ready_pods = find(situation.ours - situation.theirs, r"Pod/.* (\S+) Running ready [^:]+: kind=Pod")
+    return situation.steps[-1].verb == "restart" and any(last_reports.get(node) is False for node in with_ready_pods)
 
 
 def has_restarted_behind_init_containers(situation: Situation) -> bool:

@@ -17,22 +17,29 @@ lto = "fat"
 codegen-units = 1
 [workspace]
 "#;
-/// The list of hot functions names `hot`, and not `cold`.
+/// The lists of hot functions name `hot`, and not `cold`.
 const MAIN: &str = r#"
+struct Marker;
 #[inline(never)]
-fn hot() { println!("ran: {:?}", std::env::args().nth(1)); }
+fn hot<T>(_: T) { println!("ran: {:?}", std::env::args().nth(1)); }
 #[inline(never)]
 fn cold() { eprintln!("{}", std::process::id()); }
-fn main() { hot(); cold(); }
+fn main() { hot(Marker); cold(); }
 "#;
+/// The names of `hot` in some other build, with other hashes and offsets.
+const LEGACY_NAME: &str = "_ZN6sampan3hot17h0123456789abcdefE";
+const V0_NAME: &str = "_RINvCs012345678_6sampan3hotNtB0_6MarkerEB0_.42";
 
 fn tiny_clone(directory: &Path) {
     shell_in(
         directory,
         &format!(
             "mkdir src packaging && cp {ROOT}/install.sh . && cd packaging
-             cp {ROOT}/packaging/linker-script {ROOT}/packaging/hot-functions.txt .
-             printf '%s\\n' '_ZN6sampan3hot17h*' '_R*6sampan3hot' >>hot-functions.txt"
+             cp {ROOT}/packaging/linker-script {ROOT}/packaging/hot-functions*.txt .
+             export PYTHONPATH={ROOT}/tests/bench/node
+             pattern() {{ python3 -B -c 'import symbols, sys; print(symbols.pattern_for(sys.argv[1]))' $1; }}
+             pattern {LEGACY_NAME} >>hot-functions.txt
+             pattern {V0_NAME} >>hot-functions-v0.txt"
         ),
     );
     std::fs::write(directory.join("Cargo.toml"), MANIFEST).unwrap();
@@ -68,6 +75,7 @@ fn functions_are_ordered_where_the_linker_can() {
 
     for (flags, expected_section) in [
         ("", ".text.hot"),
+        ("-C symbol-mangling-version=v0", ".text.hot"),
         ("-C link-arg=-fuse-ld=bfd", ".text.hot"),
         ("-C linker=cc-without-scripts", ".text"),
     ] {

@@ -223,9 +223,9 @@ build_quick() {
 }
 
 # The memory that the profile `dist` needs, in GiB: the peak of its link, which is one process, and a margin.
-# That peak was 6.2 GB for this machine's architecture, and 16.4 GB for arm64 with the standard library built from source.
-dist_memory_native=7
-dist_memory_cross=16
+# That peak was 6.3 GB for amd64 and 16.4 GB for arm64. The target decides, not this machine (docs/decisions/0370).
+dist_memory_amd64=7
+dist_memory_arm=16
 
 # Prints the whole GiB of memory that a build can have, or nothing if that is unknown.
 available_memory() {
@@ -237,8 +237,8 @@ available_memory() {
 # `dist` adds link-time optimisation, which makes the executable a third smaller, and the order of the hot functions.
 build_optimised() {
     say "building (40 minutes or more on two cores; with --quick, under 15)"
-    needed=$dist_memory_native
-    [ "$is_cross" = 0 ] || needed=$dist_memory_cross
+    needed=$dist_memory_arm
+    [ "$arch" != amd64 ] || needed=$dist_memory_amd64
     available=$(available_memory)
     if [ -z "$available" ]; then
         say "cannot tell how much memory is free: the executable will be larger than a published one"

@@ -107,32 +107,35 @@ fn the_profile_follows_the_memory_that_the_link_needs() {
     shell_in(
         clone.path(),
         r#"sed -i '$d' install.sh
-        echo 'set -eu; is_cross=$1 here=/nowhere; cargo_build() { echo "built $profile"; }; build_optimised' >>install.sh"#,
+        echo 'set -eu; arch=$1 is_cross=$2 here=/nowhere; cargo_build() { echo "built $profile"; }; build_optimised' >>install.sh"#,
     );
     machine.fake(
         "sysctl",
         r#"[ "$*" = '-n hw.memsize' ] && [ -n "$MAC_GIB" ] && echo $((MAC_GIB << 30))"#,
     );
 
-    for (meminfo, mac_gib, is_cross, expected) in [
-        (available(6), "", "0", "release"),
-        (available(7), "", "0", "dist"),
-        (available(15), "", "1", "release"),
-        (available(16), "", "1", "dist"),
-        (String::new(), "16", "1", "release"),
-        (String::new(), "24", "1", "dist"),
-        (String::new(), "", "1", "release"),
+    for (meminfo, mac_gib, arch, is_cross, expected) in [
+        (available(6), "", "amd64", "0", "release"),
+        (available(7), "", "amd64", "0", "dist"),
+        (available(7), "", "amd64", "1", "dist"),
+        (available(15), "", "arm64", "0", "release"),
+        (available(15), "", "arm64", "1", "release"),
+        (available(15), "", "armv7", "1", "release"),
+        (available(16), "", "arm64", "1", "dist"),
+        (String::new(), "16", "arm64", "1", "release"),
+        (String::new(), "24", "arm64", "1", "dist"),
+        (String::new(), "", "arm64", "1", "release"),
     ] {
         set_meminfo(&machine, &meminfo);
         let said = run(machine
             .command("sh")
             .arg(clone.path().join("install.sh"))
-            .arg(is_cross)
+            .args([arch, is_cross])
             .envs([
                 ("PATH", "/usr/local/bin:/usr/bin:/bin"),
                 ("MAC_GIB", mac_gib),
             ]));
-        let case = format!("{meminfo:?}, {mac_gib:?}, {is_cross}: {said}");
+        let case = format!("{meminfo:?}, {mac_gib:?}, {arch}, {is_cross}: {said}");
         assert!(said.ends_with(&format!("built {expected}\n")), "{case}");
         assert_eq!(
             said.contains("will be larger"),

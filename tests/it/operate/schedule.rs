@@ -121,6 +121,9 @@ fn a_slow_machine_passes_the_budget_and_a_slow_product_does_not() {
         ("both are slow", [60, 60, 72], "200", false),
         ("no sample", [30, 30, 36], "", false),
         ("one test has grown", [10, 10, 14], "100", false),
+        ("and the machine is slow", [20, 20, 28], "200", false),
+        ("work has moved to one test", [5, 5, 20], "100", true),
+        ("the same on a slow machine", [10, 10, 40], "200", true),
     ] {
         let times = format!("ok 9 s {a} s CPU a\nok 9 s {b} s CPU b\nok 9 s {c} s CPU c\n");
         std::fs::write(path.join("times"), times).unwrap();

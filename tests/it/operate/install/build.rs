@@ -96,6 +96,13 @@ fn functions_are_ordered_where_the_linker_can() {
         };
         assert_eq!(section_of("6sampan3hot"), expected_section, "{flags}");
         assert_eq!(section_of("6sampan4cold"), ".text", "{flags}");
+
+        // With all functions in one statement, GNU ld links the real executable for more than ten minutes.
+        let script = shell_in(clone.path(), "cat target/*.ld && rm target/*.ld");
+        if flags.ends_with("bfd") {
+            let functions = script.matches(".text.unlikely.").count();
+            assert_eq!(script.matches("*(").count(), functions);
+        }
     }
 }
 

@@ -22,11 +22,13 @@
 //! | `control-plane/` | what only a server runs |
 //! | `node/` | what runs Pods and connects them |
 //! | `builtin/` | what apps need beyond Kubernetes itself, and k3s gets from add-ons |
+//! | `storage/` | volumes on the nodes' disks, their replication and their backups |
 //! | `operate/` | what installs, joins, backs up, upgrades and explains a cluster |
 //! | `daemon/`, `cli/` | the component table, from which server and agent are built; one file for each subcommand |
 //!
+//! A crate is named after its folder, except that `storage/replicated` and `storage/backup-*` have the prefix `volumes-`.
 //! A crate may use crates of lower layers. `tests/project/layers.rs` lists which, and holds that against `cargo metadata`,
-//! transitively. The actors, in layer 4, never use each other, `store` or `apiserver`, and `builtin/` uses nothing of `operate/`.
+//! transitively. The actors, in layer 4, never use each other, `store` or `apiserver`, and `builtin/` and `storage/` use nothing of `operate/`.
 //!
 //! | crate | layer | what lives there |
 //! |---|---|---|
@@ -63,14 +65,14 @@
 //! | `builtin/images` | 5 | the servers' side of image sharing, imports and retention; the check for newer images |
 //! | `builtin/failover` | 6 | early replacement of a failed node's Pods |
 //! | `builtin/sites` | 6 | which workloads have run at home, and which Pods are at a remote site by accident |
-//! | `builtin/replication` | 5 | replicated volumes: the pure protocol and its simulation, and the node's side on DRBD |
-//! | `builtin/volumes` | 5 | the `local-path` provisioner, its trash, and the list of directories that no claim uses |
-//! | `builtin/volumes-replicated` | 6 | the class `replicated`: ties the volumes of `replication` to claims, nodes and Pods |
-//! | `builtin/volumes-backup-core` | 7 | the data of backups and updates, and the pure plans: the order of a claim's copies, retention, restore, the gate before an update, undo |
-//! | `builtin/volumes-backup-repository` | 7 | the restic repositories: set-up, listings, locks, maintenance, the off-site copy |
-//! | `builtin/volumes-backup-node` | 7 | a node's tasks: snapshots, downloads, and the copies from before updates |
-//! | `builtin/volumes-backup-controller` | 7 | the leader's schedule, and each server's answers to a node before an update |
-//! | `builtin/volumes-backup-commands` | 7 | `sampan volume`, `app` and `undo` |
+//! | `storage/replication` | 5 | replicated volumes: the pure protocol and its simulation, and the node's side on DRBD |
+//! | `storage/volumes` | 5 | the `local-path` provisioner, its trash, and the list of directories that no claim uses |
+//! | `storage/replicated` | 6 | the class `replicated`: ties the volumes of `replication` to claims, nodes and Pods |
+//! | `storage/backup-core` | 7 | the data of backups and updates, and the pure plans: the order of a claim's copies, retention, restore, the gate before an update, undo |
+//! | `storage/backup-repository` | 7 | the restic repositories: set-up, listings, locks, maintenance, the off-site copy |
+//! | `storage/backup-node` | 7 | a node's tasks: snapshots, downloads, and the copies from before updates |
+//! | `storage/backup-controller` | 7 | the leader's schedule, and each server's answers to a node before an update |
+//! | `storage/backup-commands` | 7 | `sampan volume`, `app` and `undo`: `verbs/` has one module for each command, and `parts/` what they share |
 //! | `operate/installer` | 2 | `sampan install`: option merging, service files, packages, the list of installed files; the swap of `sampan upgrade` |
 //! | `operate/cluster` | 5 | joining nodes and servers, connections between servers, the tunnel, node identity, certificate life cycle, the backup file |
 //! | `operate/backup` | 6 | backup and restore of the cluster, trial restores, and the list of replaced data |
@@ -118,7 +120,7 @@
 //! | a filter of the ingress, for an nginx annotation or a Traefik Middleware | `src/builtin/ingress/filters/<name>.rs` | `FILTERS` in `src/builtin/ingress/filters.rs` |
 //! | a key of Compose files | its field in `src/operate/compose/model/service.rs`, read in `src/operate/compose/convert/<area>.rs` | remove it from `KEYS` in `src/operate/compose/convert/keys.rs`; a key that is new to the specification also goes into `src/operate/compose/load/schema.rs` |
 //! | a check of `sampan check` | a function in `src/operate/check/rules.rs`; what it reads is a field in `src/operate/check/facts.rs` | `CHECKS` in the first; `status` and the Node's condition follow |
-//! | a kind of backup repository | – | its scheme and variables in `src/builtin/volumes-backup-repository/lib.rs`; its help in `src/cli/backup/repository.rs` |
+//! | a kind of backup repository | – | its scheme and variables in `src/storage/backup-repository/lib.rs`; its help in `src/cli/backup/repository.rs` |
 //! | a DNS provider for ACME | `src/builtin/issuer/dns/<name>.rs` | `PROVIDERS` in `src/builtin/issuer/dns.rs` |
 //! | a kind of notification target | a function in `src/operate/notify/kinds.rs` | `KINDS` there |
 //! | a scheduler plugin | `src/control-plane/scheduler/plugins/<name>.rs` | `PLUGINS` in `src/control-plane/scheduler/plugins.rs` |

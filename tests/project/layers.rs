@@ -163,15 +163,20 @@ fn crates_reach_only_what_their_layer_allows() {
 }
 
 #[test]
-fn builtin_uses_nothing_of_operate() {
+fn builtin_and_storage_use_nothing_of_operate() {
+    let metadata = cargo_metadata();
     let crates = |folder: &str| {
-        let folders =
-            std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap();
-        Vec::from_iter(folders.map(|entry| entry.unwrap().file_name().into_string().unwrap()))
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+        let names: Vec<&str> = list(&metadata["packages"])
+            .filter(|package| Path::new(text(&package["manifest_path"])).starts_with(&folder))
+            .map(|package| text(&package["name"]).trim_start_matches("sampan-"))
+            .collect();
+        assert!(!names.is_empty(), "{} has no crates", folder.display());
+        names
     };
-    for builtin in crates("src/builtin") {
+    for lower in [crates("src/builtin"), crates("src/storage")].concat() {
         for operate in crates("src/operate") {
-            assert!(!may_use(&builtin, &operate), "{builtin} may use {operate}");
+            assert!(!may_use(lower, operate), "{lower} may use {operate}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::keys::product_files;
 
-const CRATE: &str = "src/builtin/volumes-backup-commands";
+const CRATE: &str = "src/storage/backup-commands";
 const MAX_FILES: usize = 5;
 
 /// The type that gets the methods of the `impl` block which this line begins.

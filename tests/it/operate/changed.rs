@@ -60,11 +60,7 @@ fn a_path_selects_its_crate_the_users_and_its_groups_or_else_everything() {
         "test/project lib/sampan_cli operate::tutorial::",
         "all",
     );
-    assert_runs(
-        &plan(&["src/builtin/volumes-backup-new/lib.rs"]),
-        "storage",
-        "all",
-    );
+    assert_runs(&plan(&["src/storage/backup-new/lib.rs"]), "storage", "all");
 
     for unlisted in [
         "Cargo.lock",

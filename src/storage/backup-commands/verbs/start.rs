@@ -1,0 +1,88 @@
+//! Compares a project's directories with their snapshots before `up` starts the app on them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use sampan_types::backup::{NewerSnapshot, Status};
+use sampan_types::keys;
+use sampan_volumes_backup_core::schedule::Frequency;
+use sampan_volumes_backup_core::task::Action;
+use sampan_volumes_backup_core::{Volume, annotate, names, random_id};
+use sampan_volumes_backup_repository::config::Config;
+use serde_json::json;
+
+use crate::parts::tasks::TaskError;
+use crate::{Cluster, Tasks};
+
+/// An app must not stay down because its repository is.
+const TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Returns the directories that are empty or outdated, each with the snapshot that it lacks. `claims` are the names of those
+/// that the app is about to mount, each with whether it is new.
+pub async fn check_start(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    namespace: &str,
+    claims: &[(&str, bool)],
+) -> anyhow::Result<Vec<(Volume, NewerSnapshot)>> {
+    if claims.is_empty() || Config::load(&cluster.client).await?.policy().is_none() {
+        return Ok(Vec::new());
+    }
+    let is_new = |volume: &Volume| claims.contains(&(volume.claim.name.as_str(), true));
+    let bound = cluster.volumes().await?;
+    let mut volumes = Volume::list(&cluster.client).await?;
+    volumes.retain(|volume| {
+        let has_opted_out = bound
+            .iter()
+            .any(|(other, frequency)| other.name == volume.name && *frequency == Frequency::Never);
+        volume.is_bind_mount()
+            && volume.claim.namespace == namespace
+            && claims.iter().any(|(name, _)| *name == volume.claim.name)
+            && !has_opted_out
+            && !volume.awaits_recovery()
+            && volume.hold().is_none()
+    });
+
+    let mut behind = Vec::new();
+    for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
+        let own = Vec::from_iter(
+            volumes
+                .iter()
+                .filter(|volume| volume.node == *node)
+                .cloned(),
+        );
+        let new = own.iter().filter(|volume| is_new(volume));
+        let action = Action::CheckStart {
+            volumes: names(&own),
+            new: new.map(|volume| volume.name.clone()).collect(),
+        };
+        let Ok(checked) = tokio::time::timeout(TIMEOUT, tasks.run(node, action)).await else {
+            tasks.cancel().await;
+            anyhow::bail!("the repository has not responded within a minute");
+        };
+        let mut found = match checked {
+            Err(TaskError::OlderNode(_)) if !own.iter().any(is_new) => continue,
+            checked => checked?.newer_snapshots,
+        };
+        for volume in own {
+            let missed = found.remove(&volume.name);
+            // Also if it is behind already, because the data of its last fresh start is earlier data now.
+            if let Some(newer) = &missed {
+                annotate(&cluster.client, &volume.name, new_line(&volume, newer)).await?;
+            }
+            if let Some(newer) = missed.or(volume.status().newer_snapshot) {
+                behind.push((volume, newer));
+            }
+        }
+    }
+    Ok(behind)
+}
+
+/// The annotations of a volume that starts over. Retention goes by the UID, so its snapshots never displace the earlier ones.
+fn new_line(volume: &Volume, newer: &NewerSnapshot) -> serde_json::Value {
+    let status = Status {
+        newer_snapshot: Some(newer.clone()),
+        ..volume.status()
+    };
+    json!({keys::ORIGINAL_UID: random_id(), keys::BACKUP_STATUS: json!(status).to_string()})
+}

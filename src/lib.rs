@@ -98,6 +98,8 @@
 //! - An intricate decision is observe → plan → execute, with a pure planner; simple reconcilers write directly.
 //! - A controller sees its own writes: the runtime waits until its caches show them, for a bounded time.
 //! - A command, a title or others' text enters a message as a value of `message`. Nothing rewrites the finished text.
+//! - A member may be one release behind. What needs a newer node calls `require` in `src/base/types/release.rs`, and has no
+//!   fallback. Code that only the previous release needs names its expiry in a comment, as `tests/project/expiry.rs` describes.
 //! - Nothing sleeps for luck or polls where an event exists.
 //! - All state of a node derives from its `--data-dir`; every change to the host is recorded in the journal first.
 //!

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod api_tables;
+mod expiry;
 mod http_framing;
 mod json_paths;
 mod keys;

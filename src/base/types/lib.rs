@@ -10,6 +10,7 @@ pub mod inventory;
 pub mod keys;
 pub mod project_start;
 pub mod reboot;
+pub mod release;
 pub mod replicated;
 pub mod upgrade;
 

@@ -48,6 +48,7 @@ mod uninstall;
 mod unused_flags;
 mod upgrade;
 mod version;
+mod version_floor;
 mod volume;
 mod why;
 

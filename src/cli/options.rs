@@ -116,7 +116,8 @@ pub(crate) fn run_check(
     {
         print::warn(format_args!("warning: {warning}"));
     }
-    check(settings)
+    check(settings.clone())?;
+    crate::version_floor::check(&settings)
 }
 
 fn flag(name: &'static str, arity: Arity) -> Arg {

@@ -172,6 +172,7 @@ async fn show_readiness(
     if !is_quiet {
         out.record(json!({"nodes": Vec::from_iter(nodes.iter().map(crate::node::list::to_json))}));
         out.say_all(&report.lines);
+        out.say_all(crate::version_floor::status(&nodes));
         out.say_all(nodes.iter().filter_map(reboot::pending));
     }
     if !is_quiet {

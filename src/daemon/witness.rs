@@ -26,6 +26,12 @@ use crate::api_listener::ApiListener;
 use crate::{datastore, ha, notify};
 
 const NO_API: &str = "this machine is a witness and serves no API; use one of the servers\n";
+/// The part of a server's `/version` that an upgrade of another member reads.
+const VERSION: &str = concat!(
+    r#"{"gitVersion":""#,
+    sampan_api::kubernetes_version!(full),
+    r#""}"#
+);
 
 /// A data directory never changes between witness and server.
 pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
@@ -111,7 +117,7 @@ pub(crate) async fn run(settings: Settings, shutdown: Shutdown) -> anyhow::Resul
     ended
 }
 
-/// Health checks for anyone, and the members for a [`client_identity`].
+/// Health checks and the version for anyone, and the members for a [`client_identity`].
 fn router(store: &Arc<MemberStore>, network: PeerNetwork) -> Router {
     let (health, checked) = (Health::new(), Arc::clone(store));
     let is_voting = move || match checked.problem() {
@@ -139,6 +145,7 @@ fn router(store: &Arc<MemberStore>, network: PeerNetwork) -> Router {
     members::router(Some(Arc::clone(store)))
         .route(witness::PATH, axum::routing::get(activity))
         .route_layer(middleware::from_fn(authenticate))
+        .route("/version", axum::routing::get(async || VERSION))
         .merge(health.router())
         .fallback(async || routes::text(StatusCode::SERVICE_UNAVAILABLE, NO_API))
 }

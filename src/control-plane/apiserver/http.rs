@@ -59,6 +59,7 @@ pub mod respond;
 pub mod routes;
 mod streams;
 pub mod table;
+mod version_floor;
 pub mod warning;
 pub mod watch;
 mod watch_gzip;
@@ -328,6 +329,7 @@ impl Front {
         if Routes::is_public(request.method(), &arrival.info.path) {
             return Box::pin(self.routes.public(request, &arrival.info.path)).await;
         }
+        version_floor::check(request.headers(), &arrival.info.path)?;
         // Before authentication: tokens, RBAC and admission read the cache too.
         if !Routes::is_local(request.method(), &arrival.info.path)
             && let Some(barrier) = self.config.pipeline.barrier()

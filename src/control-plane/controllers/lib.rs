@@ -218,6 +218,8 @@ pub struct Settings {
     pub rollback_window: nodelifecycle::RollbackWindow,
     /// The same for an ordered reboot, which also holds while the machine is known to be down.
     pub reboot_window: nodelifecycle::RollbackWindow,
+    /// Whether the servers refuse the node's agent, whose Pods are then never evicted for its silence.
+    pub is_refused: fn(&k8s_openapi::api::core::v1::Node) -> bool,
     /// Finished Pods beyond this number are deleted; 0 is no limit.
     pub max_finished_pods: usize,
 }
@@ -244,6 +246,7 @@ impl Settings {
             configured_tolerations: Vec::new(),
             rollback_window: |_| None,
             reboot_window: |_| None,
+            is_refused: |_| false,
             max_finished_pods: 12_500,
         }
     }

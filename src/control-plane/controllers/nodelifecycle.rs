@@ -148,6 +148,7 @@ pub struct NodeLifecycleController {
     replaces_pods_early: bool,
     rollback_window: RollbackWindow,
     reboot_window: RollbackWindow,
+    is_refused: fn(&Node) -> bool,
 }
 
 /// Whether a node is seen for the first or for the last time.
@@ -223,6 +224,7 @@ impl Controller<Settings> for NodeLifecycleController {
             lost: settings.lost_nodes.clone(),
             rollback_window: settings.rollback_window,
             reboot_window: settings.reboot_window,
+            is_refused: settings.is_refused,
             replaces_pods_early: settings.replaces_pods_early,
             pods: watches.reads::<Pod>(),
             nodes,
@@ -254,7 +256,8 @@ impl Controller<Settings> for NodeLifecycleController {
             eviction_delay: may_delay
                 .then(|| self.heartbeats.eviction_delay(&key.name))
                 .flatten()
-                .max(window.and_then(|window| rest_of_window(&node, window, now))),
+                .max(window.and_then(|window| rest_of_window(&node, window, now)))
+                .max((self.is_refused)(&node).then_some(Duration::MAX)),
             presence,
             grace: self.grace_of(&node),
             last_beat,

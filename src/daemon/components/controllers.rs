@@ -141,6 +141,7 @@ fn settings(host: &ServerHost) -> sampan_controllers::Settings {
     .collect();
     settings.rollback_window = |node| sampan_types::upgrade::rollback_window(&node.metadata);
     settings.reboot_window = sampan_reboot::order::eviction_delay;
+    settings.is_refused = sampan_types::release::is_refused;
     settings.replaces_pods_early = host.settings.node_failover == NodeFailover::Fast;
     if let Some(given) = host.settings.max_finished_pods {
         settings.max_finished_pods = given;

@@ -125,8 +125,8 @@ impl Upgrade {
         self.path(ROLLBACK)
     }
 
-    /// Checks that the download runs here and accepts the service's options. Returns its version.
-    pub fn validate(&self) -> Result<String, Error> {
+    /// Checks that the download runs here and accepts the service's options. Reports its warnings, and returns its version.
+    pub fn validate(&self, report: Report) -> Result<String, Error> {
         let path = self.download_path();
         fs::set_permissions(&path, Permissions::from_mode(files::EXECUTABLE))
             .and_then(|()| File::open(&path)?.sync_all())
@@ -136,10 +136,14 @@ impl Upgrade {
         if !version.starts_with("sampan ") {
             return Err(Refusal::NotSampan(format!("`version` printed {version:?}")).into());
         }
-        capture(self.service(&path).arg("--check")).map_err(|output| {
+        let warnings = capture(self.service(&path).arg("--check")).map_err(|output| {
             let why = output.replace(FATAL, "");
             Refusal::InvalidOptions(format!("{version} refuses the service's options: {why}"))
         })?;
+        warnings
+            .lines()
+            .map(|line| line.replace(FATAL, ""))
+            .for_each(report);
         Ok(version)
     }
 

@@ -2,6 +2,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod fact;
+pub mod floor;
 pub mod gate;
 pub mod members;
 pub mod rules;

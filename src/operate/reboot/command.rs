@@ -12,11 +12,11 @@ use sampan_client::crd::{self, SINGLETON};
 use sampan_client::nodes::{self, is_ready};
 use sampan_client::{Client, Error, ListParams, Waiter};
 use sampan_cluster::ha::members::MemberView;
-use sampan_installer::signature::Version;
 use sampan_maintenance::fact::Fact;
 use sampan_maintenance::rules::{Machine, Obstacle, Work, may_start};
 use sampan_types::reboot::window::Window;
 use sampan_types::reboot::{RebootPlan, Run};
+use sampan_types::release::{self, Release};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -38,21 +38,6 @@ pub struct Request {
     pub own: Option<String>,
 }
 
-fn takes_orders(node: &Node) -> bool {
-    let info = node
-        .status
-        .as_ref()
-        .and_then(|status| status.node_info.as_ref());
-    let version = info.and_then(|info| {
-        info.kubelet_version
-            .split_once("+sampan")?
-            .1
-            .parse::<Version>()
-            .ok()
-    });
-    version.is_some_and(|version| (version.major, version.minor) >= (0, 5))
-}
-
 /// Refuses an order at once. The leader waits for backups and upgrades, when it is the node's turn.
 fn may_order(name: &str, rebooting: Machine, members: Fact<&[MemberView]>) -> Result<(), Obstacle> {
     let work = Work::Reboot {
@@ -68,14 +53,6 @@ fn may_order(name: &str, rebooting: Machine, members: Fact<&[MemberView]>) -> Re
 impl Request {
     pub(super) fn plan(&self, nodes: &[Node], members: &[MemberView]) -> anyhow::Result<Run> {
         let find = |name: &str| nodes.iter().find(|node| nodes::name(node) == name);
-        // As the leader, it would leave the run and its cordon as they are.
-        for server in members.iter().filter_map(|member| find(&member.name)) {
-            ensure!(
-                takes_orders(server),
-                "{} needs an upgrade",
-                nodes::name(server)
-            );
-        }
         let mut names = BTreeSet::from_iter(self.names.iter().map(String::as_str));
         if names.is_empty() {
             names.extend(nodes.iter().map(nodes::name));
@@ -93,7 +70,9 @@ impl Request {
             let why = match find(name) {
                 None => "is no node",
                 Some(node) if !is_ready(node) => "is not Ready",
-                Some(node) if !takes_orders(node) => "needs an upgrade",
+                Some(node) if release::require(node, Release::PREVIOUS).is_err() => {
+                    "needs an upgrade"
+                }
                 Some(node) => {
                     let id = nodes::boot_id(node).cloned().unwrap_or_default();
                     run.boot_ids.insert(name.to_owned(), id);

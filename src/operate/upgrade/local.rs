@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use sampan_client::{Client, HttpsTransport};
+use k8s_openapi::api::core::v1::Node;
+use sampan_client::{Client, HttpsTransport, ListParams};
 use sampan_cluster::release::{self, checksum};
 use sampan_config::Settings;
 use sampan_installer::environment::RELEASE_KEY;
@@ -16,8 +17,9 @@ use sampan_maintenance::fact::Fact;
 use sampan_maintenance::gate::Gate;
 use sampan_maintenance::rules::{Obstacle, Work, may_start};
 use sampan_maintenance::subject::Subject;
-use sampan_maintenance::{running, witness};
+use sampan_maintenance::{floor, members, running, witness};
 use sampan_types::keys::UPGRADE_TRIAL_SECONDS;
+use sampan_types::release::Release;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::attempt::Attempts;
@@ -209,7 +211,7 @@ struct Changes {
 
 /// Returns the version of the verified download, if this machine can run it.
 fn validate(upgrade: &Upgrade, policy: &Policy) -> anyhow::Result<String> {
-    let version = upgrade.validate()?;
+    let version = upgrade.validate(&mut say)?;
     if let Some(new) = version_in(&version) {
         policy.check_version(new).context("nothing was done")?;
     }
@@ -236,6 +238,10 @@ async fn replace(
         is_disabled: &is_disabled,
     };
     let server = sampan_backup::Sources::of(settings).server;
+    if let Some(version) = &changes.version {
+        let allowed = check_floor(version, &gate, &transport).await;
+        allowed.context("nothing was done")?;
+    }
     let acquire = async || quorum::acquire(&transport, &client, &server).await;
     let lease = match gate.is_agent {
         true => None,
@@ -314,6 +320,28 @@ async fn replace(
         lease.release(&client).await;
     }
     result
+}
+
+/// Refuses a downgrade below the floor, unless this server is alone. An upgrade is refused by the new executable.
+async fn check_floor(
+    version: &str,
+    gate: &Gate<'_>,
+    transport: &HttpsTransport,
+) -> anyhow::Result<()> {
+    let target = version_in(version).and_then(|version| Release::parse(&version.to_string()));
+    let Some(Err(refusal)) = target.map(floor::may_change_to) else {
+        return Ok(());
+    };
+    if gate.is_agent || members::list(transport).await?.len() > 1 {
+        return Err(refusal.into());
+    }
+
+    let nodes: Vec<Node> = gate.client.list(None, &ListParams::default()).await?;
+    let own = sampan_data_dir::stored_node_name(gate.settings);
+    if nodes.iter().any(|node| node.metadata.name != own) {
+        return Err(refusal.into());
+    }
+    Ok(())
 }
 
 /// Waits out an outage, which would fail the health gate.

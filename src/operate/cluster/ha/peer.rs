@@ -1,7 +1,7 @@
 //! Connections between servers: on the API's port, under an ALPN name and a CA of their own.
 //!
-//! A certificate names the cluster and the member, and both ends check that on every connection; so an address can
-//! change hands safely. Dates are not checked, as boards without a clock boot in the past. A connection carries one
+//! A certificate names the cluster, the member and its release, and both ends check that on every connection; so an
+//! address can change hands safely. Dates are not checked, as boards without a clock boot in the past. A connection carries one
 //! request at a time, so a heartbeat never waits behind a large entry.
 
 use std::collections::HashMap;
@@ -29,6 +29,7 @@ use sampan_pki::certificate::pem_block;
 use sampan_pki::rotation::{PEER_CA, Rotation};
 use sampan_pki::{Authority, CertificateInfo, Identity, LeafSpec};
 use sampan_store::raft::{CallError, MemberId, Transport};
+use sampan_types::release::{self, Release, TooOld};
 use sampan_util::{Shutdown, task};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -41,6 +42,8 @@ use crate::tunnel::Silences;
 
 pub const PROTOCOL: &[u8] = b"sampan-peer/1";
 
+/// Follows the release in the DNS name of a peer's certificate.
+const RELEASE_SUFFIX: &str = ".release.sampan";
 const MAX_FRAME_BYTES: usize = 16 << 20;
 /// Short, because a new attempt finds a peer that is back sooner than TCP's retransmission does.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -112,7 +115,8 @@ impl PeerAuthorities {
         cluster_id: &str,
         member: MemberId,
     ) -> Result<(Identity, TlsConnector), TlsError> {
-        let spec = LeafSpec::client(&format!("{member:016x}"), &[cluster_id]);
+        let mut spec = LeafSpec::client(&format!("{member:016x}"), &[cluster_id]);
+        spec.dns_names = vec![format!("{}{RELEASE_SUFFIX}", Release::CURRENT)];
         let identity = self
             .signing
             .issue(&spec, sampan_util::clock::plausible_now())?;
@@ -382,8 +386,12 @@ impl PeerNetwork {
         let name = ServerName::from(stream.peer_addr()?.ip());
         let connector = own.connector.read().clone();
         let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await??;
-        match self.authenticate(stream.get_ref().1.peer_certificates().unwrap_or_default()) {
-            Some(found) if found == member => Ok(stream),
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        match self.authenticate(chain) {
+            Some(found) if found == member => {
+                check_release(chain).map_err(io::Error::other)?;
+                Ok(stream)
+            }
             Some(_) => Err(io::Error::other(
                 "another member of the cluster has this address now",
             )),
@@ -392,6 +400,18 @@ impl PeerNetwork {
             )),
         }
     }
+}
+
+/// Refuses a peer that is below the version floor.
+fn check_release(chain: &[CertificateDer<'_>]) -> Result<(), TooOld> {
+    /// The last release whose certificate names none. Earlier ones speak the same protocol, and cannot be told from it.
+    const UNNAMED: Release = Release::new(0, 8);
+
+    let named = || {
+        let info = CertificateInfo::from_der(chain.first()?).ok()?;
+        Release::parse(info.dns_names.first()?.strip_suffix(RELEASE_SUFFIX)?)
+    };
+    release::admit(named().unwrap_or(UNNAMED))
 }
 
 impl Transport for PeerNetwork {
@@ -484,6 +504,7 @@ async fn respond(
     handler: Handler,
     network: PeerNetwork,
 ) -> io::Result<()> {
+    let admitted = check_release(&peer.certificates);
     loop {
         let (kind, request) = timeout(2 * IDLE, read_frame(&mut stream)).await??;
         let epoch = network.epoch();
@@ -491,6 +512,10 @@ async fn respond(
             && network.authenticate(&peer.certificates).is_none()
         {
             return Err(io::Error::other("the peer's CA has been retired"));
+        }
+        if let Err(refusal) = admitted {
+            let message = refusal.to_string();
+            return timeout(IDLE, write_frame(&mut stream, !OK, message.as_bytes())).await?;
         }
         let response = match [
             Service::Raft,
@@ -572,6 +597,28 @@ mod tests {
         assert_eq!(member(own, "before-the-reset", now), None);
         assert_eq!(member(&foreign, "ours", now), None);
         assert_eq!(network.authenticate(&[]), None);
+    }
+
+    #[test]
+    fn a_peer_names_its_release_and_is_refused_below_the_floor() {
+        let authorities = PeerAuthorities {
+            signing: Authority::create("peer-ca", SystemTime::now()).unwrap(),
+            also_trusted: None,
+        };
+        let (own, _) = authorities.issue("ours", 1).unwrap();
+        let names = CertificateInfo::from_pem(&own.certificate_pem)
+            .unwrap()
+            .dns_names;
+        assert_eq!(names, [format!("{}.release.sampan", Release::CURRENT)]);
+
+        let mut spec = LeafSpec::client("2a", &["ours"]);
+        spec.dns_names = vec!["0.7.release.sampan".to_owned()];
+        let old = authorities.signing.issue(&spec, SystemTime::now()).unwrap();
+        let check = |identity: &Identity| {
+            check_release(&certificates_from_pem(&identity.certificate_pem).unwrap())
+        };
+        assert_eq!(check(&own), Ok(()));
+        assert_eq!(check(&old), Err(TooOld(Release::new(0, 7))));
     }
 
     #[tokio::test]

@@ -54,7 +54,11 @@ impl Workshop {
 
 /// Runs `sampan upgrade` until it ends as expected, and returns all that it printed. On a loaded machine an election can fail a
 /// step, after which the command is meant to be run again.
-fn upgrade_until(machine: &Machine, arguments: &[&str], expected: &str) -> (bool, String) {
+pub(super) fn upgrade_until(
+    machine: &Machine,
+    arguments: &[&str],
+    expected: &str,
+) -> (bool, String) {
     let mut all = String::new();
     for _ in 0..3 {
         let ran = output(machine.sampan(&["upgrade"]).args(arguments));
@@ -282,7 +286,7 @@ fn only_what_is_signed_and_not_older_is_run(workshop: &Workshop, machine: &Machi
     let older = workshop.release(
         "older",
         Some("ours"),
-        "version) echo 'sampan 0.0.9'; exit ;;",
+        "version) echo 'sampan 0.8.0'; exit ;;",
     );
     let [swapped, relisted] = ["swapped", "relisted"].map(|name| workshop.path(name));
     let own = format!("sampan-linux-{}.gz", ARCHITECTURES[0]);
@@ -308,10 +312,10 @@ fn only_what_is_signed_and_not_older_is_run(workshop: &Workshop, machine: &Machi
         (&[&swapped, &sha256], "those of other files"),
         (&[&lone], "those of other files"),
         (&[good, &sha256], "does not match its SHA-256 checksum"),
-        (&[&older], "0.0.9 is older than the installed"),
+        (&[&older], "0.8.0 is older than the installed"),
         (
             &[&older_script, "--allow-unsigned"],
-            "0.0.9 is older than the installed",
+            "0.8.0 is older than the installed",
         ),
     ] {
         let said = fails(machine.sampan(&["upgrade"]).args(arguments));
@@ -328,4 +332,9 @@ fn only_what_is_signed_and_not_older_is_run(workshop: &Workshop, machine: &Machi
         "--check",
     ];
     upgrade_until(machine, &check, "ready to upgrade");
+
+    // No flag takes a member of a cluster two releases back.
+    machine.shell(&format!("sed -i s/0.8.0/0.7.0/ {older_script}"));
+    let said = fails(machine.sampan(&["upgrade"]).args(check));
+    assert!(said.contains("Sampan 0.7 cannot run beside"), "{said}");
 }

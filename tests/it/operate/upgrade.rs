@@ -1,6 +1,8 @@
 //! Drills of `sampan upgrade`. Shell scripts that wrap the real executable stand in for other versions.
 
 mod cluster;
+mod floor;
+mod previous;
 mod runtime;
 mod witness;
 
@@ -245,7 +247,7 @@ fn one_of_three_servers_is_upgraded_only_while_the_others_have_a_quorum() {
     let _third = join(3);
     wait_for("3 of 3 voters up");
     run(&mut create_rule("b"));
-    machine.shell("printf '#!/bin/sh\\necho \"sampan 0.3.0 (Kubernetes v1.36)\"' >/var/lib/old");
+    machine.shell("printf '#!/bin/sh\\necho \"sampan 0.8.0 (Kubernetes v1.36)\"' >/var/lib/old");
     let said = run(&mut machine.sampan(&["upgrade", "--check", "/var/lib/old"]));
     assert!(said.contains("DeviceTaintRule b: this kind"), "{said}");
 

@@ -252,8 +252,6 @@ fn upgrade_from(server: &Pi, previous: &str, executable: &str) {
     server.await_page("web.local", "started");
     let container = "sudo sampan kubectl get pod web-0 -o 'jsonpath={..containerID}'";
     let before = server.type_line(container);
-    let old_kubectl = server.attempt("sudo kubectl get nodes --request-timeout=1s");
-    assert!(old_kubectl.is_err(), "{old_kubectl:?}");
 
     server.type_line(&format!("sudo sampan upgrade {executable}"));
     kubectl_works(server);

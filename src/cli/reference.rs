@@ -58,8 +58,8 @@ fn tables() -> Vec<(&'static str, &'static str, String)> {
         ("reference/arguments.md", "controller-manager", argument_table(arguments::CONTROLLER_MANAGER)),
         ("reference/arguments.md", "kube-proxy", argument_table(arguments::KUBE_PROXY)),
         ("reference/arguments.md", "unsupported", unsupported_arguments()),
-        ("migrating-from-k3s.md", "implemented", implemented_k3s_flags()),
-        ("migrating-from-k3s.md", "unsupported", table(RULE_HEADER, k3s_rules.into_iter())),
+        ("reference/k3s.md", "implemented", implemented_k3s_flags()),
+        ("reference/k3s.md", "unsupported", table(RULE_HEADER, k3s_rules.into_iter())),
     ]
 }
 

@@ -1,22 +1,25 @@
-//! The key that encrypts the snapshots of a project's single files.
+//! The key that encrypts the snapshots of a project's own files, and of the single files that it writes.
 //!
 //! Such a file often holds passwords, and every node can read the repository. The key is a Secret in `kube-system` that only the
 //! file's node may read. It outlasts the project, as the snapshots do.
 
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
+use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
+use sampan_api::json::Json as _;
 use sampan_client::{Client, Error};
 use sampan_volumes::SYSTEM_NAMESPACE;
 use serde_json::{Value, json};
 
-use crate::project_files::{NAME_PREFIX, permissions};
+use crate::project_files::{NAME_PREFIX, RecordLocation, permissions};
 use crate::random_id;
+use crate::workloads::target;
 
 const ENTRY: &str = "passphrase";
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileKeyError {
     #[error(
-        "cannot read the key of the project's single files, which `sampan compose up` or `sampan app restore --files` provides: {0}"
+        "cannot read the key of the project's files, which `sampan compose up` or `sampan app restore --files` provides: {0}"
     )]
     Api(#[from] Error),
     #[error("the Secret {SYSTEM_NAMESPACE}/{0} has no key")]
@@ -48,6 +51,41 @@ pub fn access(project: &str, namespace_uid: &str, nodes: &[&str]) -> [Value; 2] 
     let metadata =
         json!({"name": name(project), "namespace": SYSTEM_NAMESPACE, "ownerReferences": [owner]});
     permissions(&metadata, nodes)
+}
+
+/// Gives the record's node the key, if no node has it yet, as in a project that an earlier version has started. Returns whether
+/// the key is new, and so in no backup of the cluster.
+pub async fn provide(client: &Client, record: &RecordLocation) -> Result<bool, Error> {
+    let (project, system) = (record.project(), Some(SYSTEM_NAMESPACE));
+    let binding = client
+        .get_opt::<RoleBinding>(system, &name(project))
+        .await?;
+    // The namesake of a deleted node has no Role for the record, and gets none for the key.
+    if binding.is_some()
+        || client
+            .get_opt::<Role>(system, &record.name)
+            .await?
+            .is_none()
+    {
+        return Ok(false);
+    }
+
+    let is_new = is_created(client.create(&generate(project)).await)?;
+    let namespace: Namespace = client.get(None, project).await?;
+    let uid = namespace.metadata.uid.unwrap_or_default();
+    let [role, binding] = access(project, &uid, &[&record.node]);
+    for object in [role, binding] {
+        let target = target(object.text("kind"), SYSTEM_NAMESPACE, None)?;
+        is_created(client.create_raw(&target, object).await)?;
+    }
+    Ok(is_new)
+}
+
+fn is_created<T>(result: Result<T, Error>) -> Result<bool, Error> {
+    match result {
+        Err(error) if error.is_already_exists() => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 /// The project's passphrase.

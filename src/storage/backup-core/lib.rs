@@ -8,6 +8,7 @@
 
 pub mod coverage;
 pub mod file_key;
+pub mod file_snapshot;
 pub mod foreign;
 pub mod lineage;
 pub mod listing;

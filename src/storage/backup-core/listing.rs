@@ -14,6 +14,8 @@ pub struct Listing {
     pub snapshots: Vec<Snapshot>,
     /// The snapshots from before updates, which are used only on request.
     pub before_updates: Vec<Snapshot>,
+    /// The snapshots of the projects' own files, in their order.
+    pub project_files: Vec<Snapshot>,
     pub unreadable: UnreadableSnapshots,
 }
 
@@ -22,6 +24,7 @@ impl Listing {
     pub fn new(stored: &[ResticSnapshot], mut unreadable: UnreadableSnapshots) -> Self {
         let mut listing = Self {
             before_updates: Snapshot::before_updates(stored, &mut unreadable),
+            project_files: Snapshot::of_project_files(stored, &mut unreadable),
             snapshots: Snapshot::of_restic(stored, &mut unreadable),
             unreadable,
         };
@@ -54,6 +57,12 @@ impl Listing {
     /// What the owner has to know if only the readable snapshots are used.
     pub fn warning(&self) -> Option<String> {
         Some(self.unreadable.check_all().err()?.to_string())
+    }
+
+    /// Fails if an unreadable snapshot may be the newest of this project's files.
+    pub fn check_project_files(&self, project: &str) -> anyhow::Result<()> {
+        let host = crate::file_snapshot::host(project);
+        Ok(self.unreadable.check_for(&host, "")?)
     }
 
     /// All snapshots. Fails if one cannot be read.

@@ -2,6 +2,8 @@
 //!
 //! They may hold passwords, and every node can read the snapshots of volumes. So the record is a Secret, which only the cluster's
 //! backup holds. It is in `kube-system`, because a node writes its files as root. A Role lets that one node read it.
+//!
+//! Later versions of the files, and the mounts that are too large for a Secret, are in [`crate::file_snapshot`]s.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -107,6 +109,21 @@ impl RecordLocation {
             name: format!("{NAME_PREFIX}{project}.{digest:.16}"),
             node: node.to_owned(),
         }
+    }
+
+    /// The project's namespace.
+    pub fn project(&self) -> &str {
+        let rest = self.name.strip_prefix(NAME_PREFIX).unwrap_or_default();
+        rest.split('.').next().unwrap_or_default()
+    }
+
+    /// The record on the project's own node, if an `up` has run there.
+    pub async fn at_home(client: &Client, project: &str) -> Result<Option<Self>, Error> {
+        let namespace = client.get_opt::<Namespace>(None, project).await?;
+        let metadata = namespace.unwrap_or_default().metadata;
+        let home = annotation(&metadata, keys::COMPOSE_HOME_NODE);
+        let mut records = Self::list(client, Some(project)).await?.into_iter();
+        Ok(records.find(|record| Some(record.node.as_str()) == home))
     }
 
     /// The records of a project, or of all. This needs no access to their Secrets.
@@ -241,21 +258,37 @@ impl ProjectFiles {
         let index = data.remove(INDEX_KEY).unwrap_or_default().0;
         let mut files: Self = disk::parse_record(&name, &String::from_utf8_lossy(&index), FORMAT)?;
 
-        let is_plain = |path: &Path| {
-            path.components()
-                .all(|part| matches!(part, Component::Normal(_)))
-        };
-        if !files.directory.strip_prefix("/").is_ok_and(is_plain) {
-            return Err(RecordError::Damaged(files.directory));
+        if let Some(path) = files.stray_path() {
+            return Err(RecordError::Damaged(path.to_owned()));
         }
         for (number, entry) in files.entries.iter_mut().enumerate() {
             let content = data.remove(&number.to_string());
-            if !is_plain(&entry.path) || content.is_some() == (entry.kind == FileKind::Directory) {
+            if content.is_some() == (entry.kind == FileKind::Directory) {
                 return Err(RecordError::Damaged(entry.path.clone()));
             }
             entry.content = content.unwrap_or_default().0;
         }
         Ok(files)
+    }
+
+    /// A path that would lead a write out of the project's directory.
+    pub fn stray_path(&self) -> Option<&Path> {
+        let is_plain = |path: &Path| {
+            path.components()
+                .all(|part| matches!(part, Component::Normal(_)))
+        };
+        if !self.directory.strip_prefix("/").is_ok_and(is_plain) {
+            return Some(&self.directory);
+        }
+        let mut paths = self.entries.iter().map(|entry| entry.path.as_path());
+        paths.find(|path| !is_plain(path))
+    }
+
+    /// The absolute paths that `up` wants in the backups, whether the record has them or not.
+    pub fn requested(&self) -> impl Iterator<Item = &PathBuf> {
+        let omitted = self.omitted.iter();
+        let wanted = omitted.filter(|path| !is_below(path, &self.skipped));
+        self.sources.iter().chain(wanted)
     }
 
     /// Takes the files that no Pod mounts from another node's record, where that has them, and returns those that differed.

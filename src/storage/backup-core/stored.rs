@@ -16,6 +16,8 @@ use crate::tag::{self, Tags};
 pub const OURS: &str = "sampan";
 /// Replaces [`OURS`] on a snapshot from before an update. That is uploaded late, so no version may take it for the newest.
 const BEFORE_UPDATE: &str = "sampan-before-update";
+/// Replaces [`OURS`] on a snapshot of a project's own files, which no version may take for a volume's.
+const PROJECT_FILES: &str = "sampan-project-files";
 /// A snapshot of another format is unreadable, and versions up to 0.6 refuse its whole repository. Unknown tags are ignored.
 const FORMAT: &str = "1";
 /// Numbers the tags within the format. Those of schema 2 hold an [`Order`]; version 0.3 and older wrote no such number.
@@ -101,6 +103,8 @@ impl Snapshot {
         } = self;
         let owner = if self.is_before_update {
             BEFORE_UPDATE
+        } else if self.is_of_project_files() {
+            PROJECT_FILES
         } else {
             OURS
         };
@@ -149,6 +153,17 @@ impl Snapshot {
         unreadable: &mut UnreadableSnapshots,
     ) -> Vec<Self> {
         let mut all = Self::with_tag(stored, OURS, unreadable);
+        history::sort(&mut all);
+        dating::mark(&mut all, Timestamp::now());
+        all
+    }
+
+    /// Those of the projects' own files, oldest first.
+    pub(crate) fn of_project_files(
+        stored: &[ResticSnapshot],
+        unreadable: &mut UnreadableSnapshots,
+    ) -> Vec<Self> {
+        let mut all = Self::with_tag(stored, PROJECT_FILES, unreadable);
         history::sort(&mut all);
         dating::mark(&mut all, Timestamp::now());
         all

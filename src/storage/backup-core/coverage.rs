@@ -13,20 +13,11 @@ use sampan_volumes::static_volume::NotCovered;
 use sampan_volumes::{claim_name, static_volume};
 use serde_json::Value;
 
+use crate::inventory::Access;
 use crate::plan::database::{SQLITE_LOG_SUFFIXES, with_suffix};
 use crate::schedule::Frequency;
 use crate::update::workload::{CONTAINER_LISTS, pod_spec};
 
-/// What Pods mount from here is the state of the system, not their data.
-const SYSTEM_PATHS: [&str; 7] = [
-    "/dev",
-    "/proc",
-    "/sys",
-    "/run",
-    "/var/run",
-    "/lib/modules",
-    "/etc/localtime",
-];
 const SQLITE_EXTENSIONS: [&str; 4] = ["db", "db3", "sqlite", "sqlite3"];
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,28 +66,6 @@ pub fn uncovered(
         .collect()
 }
 
-fn is_system(path: &str, kind: Option<&str>) -> bool {
-    let path = Path::new(path);
-    // Desktops mount removable disks below /run/media.
-    matches!(kind, Some("Socket" | "CharDevice"))
-        || (SYSTEM_PATHS.iter().any(|system| path.starts_with(system))
-            && !path.starts_with("/run/media"))
-}
-
-/// The host paths to which a workload can write data without a claim.
-pub(crate) fn written_host_paths(workload: &Value) -> impl Iterator<Item = String> {
-    let spec = pod_spec(workload);
-    spec.list("volumes").iter().filter_map(move |volume| {
-        let path = volume.at("hostPath.path").as_str()?;
-        let containers = CONTAINER_LISTS.iter().flat_map(|list| spec.list(list));
-        let mut mounts = containers.flat_map(|container| container.list("volumeMounts"));
-        let is_written =
-            mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true);
-        (is_written && !is_system(path, volume.at("hostPath.type").as_str()))
-            .then(|| Untrusted::new(path).to_string())
-    })
-}
-
 /// The write-ahead logs that a workload keeps in its containers, beside the databases that it mounts as single files.
 ///
 /// It goes by their names, because a command asks before a node has read them.
@@ -134,7 +103,8 @@ fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
         let mut mounts = containers.flat_map(|container| container.volume_mounts.iter().flatten());
         let is_writable =
             mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true));
-        let is_system = is_system(&source.path, source.type_.as_deref());
+        let is_device = matches!(source.type_.as_deref(), Some("Socket" | "CharDevice"));
+        let is_system = is_device || Access::Write.is_of_machine(Path::new(&source.path));
         // Up to version 0.7, `up` mounted every single file by its path.
         let labels = pod.metadata.labels.as_ref();
         let advice = if source.type_.as_deref() == Some("File")

@@ -7,9 +7,10 @@ use sampan_client::ObjectKey;
 use sampan_message::{Untrusted, command};
 use sampan_types::app::{App, AppKind, volume_title, workload_of};
 use sampan_types::keys;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::coverage::{unmounted_logs, written_host_paths};
+use crate::coverage::unmounted_logs;
+use crate::inventory::{self, Access};
 use crate::update::undo::UndoSubject;
 use crate::update::workload;
 
@@ -132,7 +133,6 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
     for object in workloads.iter().filter(is_current) {
         let contents = apps.entry(App::of(object)).or_insert_with_key(empty);
         contents.workloads.insert(workload_of(object));
-        contents.host_paths.extend(written_host_paths(object));
         contents.host_paths.extend(unmounted_logs(object));
         for name in workload::pod_spec(object)
             .list("volumes")
@@ -164,5 +164,30 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
             .claims
             .insert(claim.name().to_owned(), title(claim));
     }
+    for contents in apps.values_mut() {
+        let own = workloads.iter().filter(is_current);
+        let own = Vec::from_iter(own.filter(|object| contents.has_pod(object)));
+        let is_project = contents.app.kind == AppKind::ComposeProject;
+        let mut all = namespaces.iter();
+        let namespace =
+            all.find(|namespace| is_project && namespace.name() == contents.app.namespace);
+        for (path, access) in inventory::mounts(&own, namespace.unwrap_or(&Value::Null)) {
+            if access == Access::Write && !access.is_of_machine(&path) {
+                let shown = Untrusted::new(&path.to_string_lossy()).to_string();
+                contents.host_paths.insert(shown);
+            }
+        }
+    }
     apps.into_values().collect()
+}
+
+/// The project of a Namespace with these claims, as it is while it is down.
+pub fn project(namespace: &Value, claims: &[Value]) -> AppContents {
+    let name = namespace.name();
+    let member = json!({"metadata": {"namespace": name, "labels": {keys::COMPOSE_PROJECT: name}}});
+    let app = App::of(&member);
+    let namespaces = std::slice::from_ref(namespace);
+    let mut all = of(&[], claims, namespaces).into_iter();
+    all.find(|contents| contents.app == app)
+        .unwrap_or_else(|| AppContents::empty(&app, namespaces))
 }

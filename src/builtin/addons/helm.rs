@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use self::command::{HelmError, Invocation};
 use self::options::Options;
 use self::resources::{HelmChart, HelmChartConfig};
-use crate::SYSTEM_NAMESPACE;
+use crate::{SYSTEM_NAMESPACE, undone};
 
 pub use self::resources::ensure_definitions;
 
@@ -215,6 +215,10 @@ impl Controller {
                 .filter(|again| again.digest() == digest)
                 .unwrap_or(invocation);
         }
+        if !is_deleted && repeats_undone_update(chart, &digest, client).await? {
+            let message = "its update was undone, so helm is not run again until the HelmChart or its values change";
+            return self.refuse(chart, undone::REASON, message, client).await;
+        }
         let outcome = self.execute(chart, &invocation, client).await?;
         let recorder = &self.warnings.recorder;
         match outcome {
@@ -314,6 +318,28 @@ async fn observe(
         static_dir: &settings.static_dir,
     };
     upgrade::invocation(chart, options, &inputs)
+}
+
+/// Whether a run of helm would retry an upgrade that has failed, and that the owner has undone. Otherwise it records the attempt
+/// in the chart's status, and that ends the undo.
+async fn repeats_undone_update(
+    chart: &mut HelmChart,
+    digest: &str,
+    client: &Client,
+) -> Result<bool, Error> {
+    let status = &mut chart.status;
+    let is_retry = match status.attempted_digest.replace(digest.to_owned()) {
+        Some(attempted) => attempted == digest && status.digest.is_none(),
+        None => status.digest.is_none() && status.release_namespace.is_some(),
+    };
+    let workloads = undone::of_release(client, chart.release_namespace(), chart.name()).await?;
+    if is_retry {
+        return Ok(!workloads.is_empty());
+    }
+    for workload in &workloads {
+        undone::forget(client, workload).await?;
+    }
+    Ok(false)
 }
 
 /// Helm refuses to touch a release whose last revision is still pending. Without that record it upgrades from the revision

@@ -7,6 +7,7 @@ pub mod helm;
 pub mod manifests;
 mod redact;
 pub mod servicelb;
+mod undone;
 
 const SYSTEM_NAMESPACE: &str = "kube-system";
 

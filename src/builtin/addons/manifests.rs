@@ -14,6 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sampan_api::json::Json as _;
 use sampan_api::{Registry, Target};
 use sampan_client::warnings::Warnings;
 use sampan_client::{
@@ -27,7 +30,9 @@ use self::files::{Scan, Watches};
 use self::inventory::{Entry, Inventory, ObjectId};
 use self::parse::{Document, Problem};
 use crate::redact::Redactor;
+use crate::undone;
 
+const MANAGER: &str = "sampan-manifests";
 /// How long an object must be absent from every file. Editors and `git checkout` remove files for a moment.
 const PRUNE_DELAY: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
@@ -68,7 +73,7 @@ pub fn errors(server_dir: &Path) -> Vec<String> {
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
-    let api = Reconciler::new(client.with_field_manager("sampan-manifests"), stop);
+    let api = Reconciler::new(client.with_field_manager(MANAGER), stop);
     let mut deployer = Deployer {
         warnings: Warnings::new(Recorder::new(client, "manifests", &settings.server_name)),
         watches: Watches::new(api.waker()),
@@ -210,17 +215,10 @@ impl Deployer {
                 continue;
             }
             let target = id.target(document.version(), &resource.plural);
-            match apply(client, &target, document.object.clone()).await {
-                Ok(uid) => {
+            match self.deploy(client, &target, document, &id, inventory).await {
+                Ok(entry) => {
                     self.applied.insert(id.clone(), digest);
-                    inventory.entries.insert(
-                        id,
-                        Entry {
-                            file: document.file.clone(),
-                            uid,
-                            absent: false,
-                        },
-                    );
+                    inventory.entries.insert(id, entry);
                 }
                 Err(error) => {
                     let error = Redactor::of_object(&document.object).apply(&error.to_string());
@@ -229,6 +227,49 @@ impl Deployer {
             }
         }
         present
+    }
+
+    /// Applies a document, unless an undo has taken back this very version of it.
+    async fn deploy(
+        &self,
+        client: &Client,
+        target: &Target,
+        document: &Document,
+        id: &ObjectId,
+        inventory: &Inventory,
+    ) -> Result<Entry, Error> {
+        let mut entry = Entry {
+            file: document.file.clone(),
+            uid: String::new(),
+            absent: false,
+            digest: None,
+        };
+        let mut reverted = None;
+        if undone::is_workload(&id.group, &id.kind) {
+            let text = document.object.to_string();
+            let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+            entry.digest = Some(URL_SAFE_NO_PAD.encode(digest));
+            reverted = undone::find(client, target).await?;
+        }
+
+        if let Some(live) = &reverted
+            && is_unchanged(&entry, inventory.entries.get(id), live)
+        {
+            let message = format!(
+                "{id} stays as an undo has left it, until it changes in {}",
+                entry.file
+            );
+            tracing::info!("{message}");
+            let recorder = &self.warnings.recorder;
+            recorder.record(inventory.reference(), false, undone::REASON, message);
+            live.text("metadata.uid").clone_into(&mut entry.uid);
+            return Ok(entry);
+        }
+        entry.uid = apply(client, target, document.object.clone()).await?;
+        if reverted.is_some() {
+            undone::forget(client, target).await?;
+        }
+        Ok(entry)
     }
 
     async fn prune(
@@ -348,6 +389,16 @@ impl Deployer {
             tracing::warn!(%error, "cannot record the manifest errors");
         }
     }
+}
+
+/// Whether a workload's manifest is the one that was last applied. Without a record of that, as on a new server, it counts as
+/// unchanged if any server's manifests have made the `live` workload: repeating an undone update is the greater harm.
+fn is_unchanged(entry: &Entry, recorded: Option<&Entry>, live: &Value) -> bool {
+    if let Some(recorded) = recorded {
+        return recorded.digest.is_none() || recorded.digest == entry.digest;
+    }
+    let mut managers = live.list("metadata.managedFields").iter();
+    managers.any(|fields| fields["manager"] == MANAGER)
 }
 
 /// Whether this is a file of k3s's directory that has been removed or emptied. Playbooks do that once it is applied.

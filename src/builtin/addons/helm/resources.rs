@@ -79,6 +79,8 @@ pub(super) struct ChartStatus {
     pub(super) conditions: Vec<Condition>,
     /// Of the arguments and files with which the release was installed.
     pub(super) digest: Option<String>,
+    /// Like `digest`, for the last run of helm, whether that has succeeded or not. Versions before 0.9 stored none.
+    pub(super) attempted_digest: Option<String>,
     pub(super) release_namespace: Option<String>,
     /// The release is stored in ConfigMaps instead of Secrets.
     pub(super) config_map_driver: bool,

@@ -65,6 +65,9 @@ pub(super) struct Entry {
     pub(super) uid: String,
     /// No file of this server has it any more.
     pub(super) absent: bool,
+    /// Of a workload as its file last had it. Versions before 0.9 stored none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) digest: Option<String>,
 }
 
 type Entries = BTreeMap<ObjectId, Entry>;

@@ -141,3 +141,25 @@ async fn k3s_files_are_read_once_they_appear_and_prune_nothing_when_they_go() {
     assert_eq!(shared.len(), 2);
     assert!(super::is_withdrawn_k3s_file(&shared[0].file, &[]));
 }
+
+#[test]
+fn only_an_edit_ends_an_undo() {
+    use serde_json::{from_value, json};
+
+    let entry = |digest: &str| -> super::Entry {
+        from_value(json!({"file": "a.yaml", "uid": "1", "absent": false, "digest": digest}))
+            .unwrap()
+    };
+    let of_0_8 = from_value(json!({"file": "a.yaml", "uid": "1", "absent": false})).unwrap();
+    for (recorded, manager, expected) in [
+        (Some(entry("same")), "kubectl", true),
+        (Some(entry("other")), super::MANAGER, false),
+        (Some(of_0_8), super::MANAGER, true),
+        (None, super::MANAGER, true),
+        (None, "kubectl", false),
+    ] {
+        let live = json!({"metadata": {"managedFields": [{"manager": manager}]}});
+        let is_unchanged = super::is_unchanged(&entry("same"), recorded.as_ref(), &live);
+        assert_eq!(is_unchanged, expected, "{recorded:?} {manager}");
+    }
+}

@@ -302,6 +302,12 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
         .map(|subject| subject.name.clone())
         .collect();
     list.unchecked = unchecked;
+    if list.is_complete && namespace.is_empty() {
+        let pods = reader.list_detail(Kind::Pod, namespace).iter();
+        let unfinished = pods.filter(|pod| !pod::is_finished(pod)).count();
+        list.unchecked
+            .extend(crate::periodic::unchecked(unfinished));
+    }
     if list.is_complete {
         list.apps = apps::list(&reader, namespace, &diagnoses, &list, &checks);
     }

@@ -2,14 +2,13 @@
 
 mod schedule;
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
-use sampan_client::client::target_of;
-use sampan_client::{Client, Error, ListParams};
+use k8s_openapi::api::core::v1::ConfigMap;
+use sampan_client::{Client, Error};
 use sampan_diagnose::Source;
+use sampan_diagnose::periodic::hash_of_pods;
 use sampan_diagnose::web::record::{CONFIG_MAP, NAMESPACE, Record};
 use sampan_diagnose::web::{Answer, WebPort};
 use serde_json::json;
@@ -19,8 +18,6 @@ use self::schedule::{INTERVAL, Schedule};
 
 /// How often the Pods are compared with those of the last round, so that a new app is tried soon.
 const POLL: Duration = Duration::from_secs(30);
-/// A round decodes every Pod, which a larger cluster should not pay for unasked.
-const MAX_PODS: usize = 500;
 const MAX_IN_FLIGHT: usize = 8;
 const MANAGER: &str = "http-check";
 
@@ -30,16 +27,9 @@ pub(crate) async fn run(client: &Client, source: &Source) {
     let mut last_pods = None;
     let mut next_round = Instant::now();
     let mut has_failed = false;
-    let mut has_named_limit = false;
     loop {
         sleep(POLL).await;
-        let pods = hash_of_pods(client).await;
-        if matches!(pods, Ok(None)) && !std::mem::replace(&mut has_named_limit, true) {
-            tracing::warn!(
-                "web ports are not checked while the cluster has more than {MAX_PODS} Pods"
-            );
-        }
-        let Ok(Some(pods)) = pods else {
+        let Ok(Some(pods)) = hash_of_pods(client).await else {
             sleep(INTERVAL).await;
             continue;
         };
@@ -56,17 +46,6 @@ pub(crate) async fn run(client: &Client, source: &Source) {
         has_failed = result.is_err();
         next_round = schedule.next_round(Instant::now());
     }
-}
-
-/// Changes with any Pod, and decodes none. `None` if there are too many.
-async fn hash_of_pods(client: &Client) -> Result<Option<u64>, Error> {
-    let target = target_of::<Pod>(None, None);
-    let pods = client.list_raw(&target, &ListParams::default()).await?;
-    Ok((pods.items.len() <= MAX_PODS).then(|| {
-        let mut hasher = DefaultHasher::new();
-        pods.items.hash(&mut hasher);
-        hasher.finish()
-    }))
 }
 
 /// Sends the requests that are due, and stores the record if it has changed.

@@ -1,17 +1,16 @@
 //! The leader's loop: check the apps, and store what has changed. It runs whether or not anyone has the page open.
 
 use std::convert::Infallible;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
-use k8s_openapi::api::core::v1::{Event, Pod};
-use sampan_client::client::target_of;
+use k8s_openapi::api::core::v1::Event;
 use sampan_client::{Client, Error, Informers, ListParams, Resource};
 use sampan_diagnose::Source;
+use sampan_diagnose::periodic::{MAX_UNFINISHED_PODS, hash_of_pods};
 use sampan_util::Shutdown;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,14 +30,12 @@ const MAX_QUIET_POLL: Duration = Duration::from_secs(130);
 /// With more seconds than this between two checks, or with a negative number, the time between them is unknown.
 const MAX_STEP: i64 = 180;
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(120);
-/// A check decodes every Pod, which a larger cluster should not pay for unasked.
-const MAX_PODS: usize = 500;
 const WRITE_BURST: u32 = 20;
 const WRITE_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, thiserror::Error)]
 enum RecordError {
-    #[error("the cluster has more than {MAX_PODS} Pods")]
+    #[error("the cluster has more than {MAX_UNFINISHED_PODS} unfinished Pods")]
     TooManyPods,
     #[error(transparent)]
     Api(#[from] Error),
@@ -122,7 +119,9 @@ async fn record(
     let mut next_confirmation = Instant::now();
 
     loop {
-        let pods = hash_of_pods(client).await?;
+        let pods = hash_of_pods(client)
+            .await?
+            .ok_or(RecordError::TooManyPods)?;
         let started = Instant::now();
         let list = source.problems().await;
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_POLL, MAX_POLL);
@@ -157,24 +156,11 @@ async fn record(
         while is_quiet
             && !has_crashed
             && started.elapsed() + pause <= MAX_QUIET_POLL
-            && hash_of_pods(client).await? == pods
+            && hash_of_pods(client).await? == Some(pods)
         {
             has_crashed = wait(pause, crashes).await;
         }
     }
-}
-
-/// Changes with any Pod, and decodes none.
-async fn hash_of_pods(client: &Client) -> Result<u64, RecordError> {
-    let target = target_of::<Pod>(None, None);
-    let pods = client.list_raw(&target, &ListParams::default()).await?;
-    if pods.items.len() > MAX_PODS {
-        return Err(RecordError::TooManyPods);
-    }
-
-    let mut hasher = DefaultHasher::new();
-    pods.items.hash(&mut hasher);
-    Ok(hasher.finish())
 }
 
 /// Keeps an app that flaps from wearing the flash: allows [`WRITE_BURST`] writes, and one more for each [`WRITE_INTERVAL`].

@@ -241,3 +241,18 @@ async fn an_app_gets_its_problems_by_their_keys() {
     assert_eq!(keys, [KEY]);
     assert_eq!(own.unhealthy().count(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_the_periodic_checks_is_listed_and_finished_pods_do_not_cause_it() {
+    for (phase, is_listed) in [("Succeeded", false), ("Running", true)] {
+        let mut world = published();
+        for number in 0..=crate::periodic::MAX_UNFINISHED_PODS {
+            let pod = json!({"status": {"phase": phase}});
+            world = world.with(Kind::Pod, &format!("more-{number}"), pod);
+        }
+        let evaluate = |facts: &Facts, pending: &_| (true, rules::overview(facts, pending, ""));
+        let unchecked = world.gather(evaluate).await.list.unchecked;
+        let is_named = unchecked.iter().any(|what| what.contains("uptime history"));
+        assert_eq!(is_named, is_listed, "{phase}: {unchecked:?}");
+    }
+}

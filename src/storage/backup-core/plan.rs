@@ -8,6 +8,7 @@ pub mod apps;
 pub mod database;
 pub(crate) mod dating;
 pub mod deleted;
+mod emptied;
 pub mod history;
 pub mod lock;
 pub mod namespace;
@@ -21,6 +22,7 @@ pub mod retention;
 pub mod runs;
 pub mod selection;
 pub mod source;
+pub mod start;
 #[cfg(test)]
 mod tests;
 pub mod titles;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::overlap::Overlap;
+use crate::plan::start::MissedSnapshot;
 use crate::random_id;
 use crate::snapshot::Snapshot;
 use crate::update::client::ClientStart;
@@ -193,6 +194,23 @@ pub enum Action {
         /// Those whose claims are new. The others are compared only if they are empty, which spares most starts a listing.
         new: Vec<String>,
     },
+    /// Reports the snapshots with data that a project would lack if it started now. Since 0.9.
+    FindNewerData {
+        /// Its static volumes.
+        volumes: Vec<String>,
+        /// The manifests of those that it is about to get.
+        planned: Vec<Value>,
+        /// The `NAMESPACE/NAME` of its claims that would get a new, empty volume.
+        claims: Vec<String>,
+    },
+    /// Lets Pods start on these static volumes, whatever they have lost. Since 0.9.
+    AcceptData {
+        volumes: Vec<String>,
+    },
+    /// Reports how much data these volumes have. Since 0.9.
+    Measure {
+        volumes: Vec<String>,
+    },
     /// Downloads a snapshot next to the volume's directory.
     Fetch {
         destination: Destination,
@@ -326,6 +344,9 @@ impl Action {
             Self::Ping | Self::Probe | Self::ListEnded { .. } => "testing the repository",
             Self::Backup { .. } => "starting the backup",
             Self::Compare { .. } | Self::CheckStart { .. } => "listing the snapshots",
+            Self::FindNewerData { .. } => "looking for newer data",
+            Self::AcceptData { .. } => "accepting the present data",
+            Self::Measure { .. } => "measuring the present data",
             Self::Fetch { .. } | Self::FetchPart { .. } | Self::Recover { .. } => {
                 "starting the download"
             }
@@ -349,6 +370,9 @@ impl Action {
             Self::FindOverlaps { paths, .. } => !paths.is_empty(),
             Self::CheckTrashSpace { .. }
             | Self::CheckStart { .. }
+            | Self::FindNewerData { .. }
+            | Self::AcceptData { .. }
+            | Self::Measure { .. }
             | Self::ListUpdates { .. }
             | Self::CompareFiles { .. }
             | Self::CheckArrival { .. } => true,
@@ -375,6 +399,9 @@ impl Action {
             | Self::Probe
             | Self::Compare { .. }
             | Self::CheckStart { .. }
+            | Self::FindNewerData { .. }
+            | Self::AcceptData { .. }
+            | Self::Measure { .. }
             | Self::ListEnded { .. }
             | Self::ListTrash { .. }
             | Self::CheckTrashSpace { .. }
@@ -463,7 +490,13 @@ pub struct Outcome {
     /// The response to [`Action::RestoreFiles`] and [`Action::CompareFiles`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<FileReport>,
-    /// The response to [`Action::CheckArrival`].
+    /// The response to [`Action::FindNewerData`], by the `NAMESPACE/NAME` of the claims.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub missed: BTreeMap<String, MissedSnapshot>,
+    /// The response to [`Action::Measure`]: bytes by the names of the volumes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sizes: BTreeMap<String, u64>,
+    /// The response to [`Action::CheckArrival`], or why [`Action::FindNewerData`] could not list the repository.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub obstacles: Vec<String>,
 }

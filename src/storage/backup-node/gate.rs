@@ -128,6 +128,9 @@ impl UpdateGate {
             claims.map(|(name, path)| (ObjectKey::new(namespace, name), path.clone())),
         );
 
+        if let Some(deferred) = self.defer_if_data_is_lost(image_use, &claims).await {
+            return Ok(Err(deferred));
+        }
         if let Some(deferred) = self.defer_if_left_behind(image_use, &start, &claims).await {
             return Ok(Err(deferred));
         }

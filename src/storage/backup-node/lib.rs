@@ -8,6 +8,7 @@ mod arrival;
 mod backup;
 mod capture;
 mod copy;
+mod expected;
 pub mod fetch;
 pub mod freezer;
 mod gate;
@@ -15,6 +16,7 @@ mod import;
 mod left_behind;
 pub mod local_copy;
 mod lookup;
+mod newer_data;
 pub mod position;
 pub mod project_files;
 mod queue;
@@ -26,6 +28,7 @@ mod retire;
 mod single_file;
 mod stage;
 mod start;
+mod start_gate;
 mod static_volume;
 mod trash;
 mod undo;
@@ -178,11 +181,20 @@ impl TaskRun<'_> {
                 max_pause_millis,
                 chosen,
             } => {
-                self.back_up(&volumes, &chosen, Duration::from_millis(max_pause_millis))
-                    .await
+                let max_pause = Duration::from_millis(max_pause_millis);
+                let outcome = self.back_up(&volumes, &chosen, max_pause).await?;
+                self.expect_captured(&outcome.captured, &chosen).await;
+                Ok(outcome)
             }
             Action::Compare { volumes } => self.compare(&volumes).await,
             Action::CheckStart { volumes, new } => self.check_start(&volumes, &new).await,
+            Action::FindNewerData {
+                volumes,
+                planned,
+                claims,
+            } => self.find_newer_data(&volumes, &planned, &claims).await,
+            Action::AcceptData { volumes } => self.accept_data(&volumes).await,
+            Action::Measure { volumes } => self.measure(&volumes).await,
             Action::Fetch {
                 destination,
                 snapshot,

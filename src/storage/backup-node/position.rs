@@ -57,6 +57,9 @@ impl TaskRun<'_> {
     ) -> anyhow::Result<()> {
         let lineage = branch::load(&self.client).await?;
         let volume = Volume::get(&self.client, name).await?;
+        if let Some(volume) = &volume {
+            self.reset_expectation(&volume.claim).await?;
+        }
         let spare = volume
             .as_ref()
             .filter(|volume| volume.path == path)

@@ -109,6 +109,8 @@ impl TaskRun<'_> {
         let path = self.path_of(&destination).await?;
         let directory = self.directory(&destination).await?;
         let replaced = blocking(move || fill(directory)).await?;
+        let claim = ObjectKey::new(&destination.namespace, &destination.claim);
+        self.reset_expectation(&claim).await?;
         if destination.keeps_path {
             self.tidy_directory(self.arriving_volume(&destination.volume).await?)
                 .await;

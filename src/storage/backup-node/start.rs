@@ -17,7 +17,44 @@ use sampan_volumes_backup_core::task::Outcome;
 use sampan_volumes_backup_repository::blocking;
 
 use crate::TaskRun;
+use crate::expected::has_existed_since;
 use crate::static_volume::content::{self, Content};
+
+/// What a static volume holds before a start.
+pub(crate) struct Survey {
+    pub(crate) volume: Volume,
+    /// Its claim is new.
+    pub(crate) is_new: bool,
+    /// It is new, or may have been wiped.
+    pub(crate) is_doubtful: bool,
+    is_empty: bool,
+    remains: Remains,
+}
+
+impl Survey {
+    /// `None` if its Pods wait for its disk, whose data is newer than any snapshot. Blocking.
+    pub(crate) fn of(volume: Volume, is_new: bool, is_used: bool) -> anyhow::Result<Option<Self>> {
+        if fstab::check_volume(&volume.path).is_err() {
+            return Ok(None);
+        }
+        let saved = volume.status().last_success.filter(|_| !is_used);
+        let remains = content::remains(&volume, saved.map(Into::into))?;
+        Ok(Some(Self {
+            is_new,
+            is_doubtful: is_new || (remains != Remains::Data && may_have_had_files(&volume)?),
+            is_empty: content::is_empty(&volume)?,
+            remains,
+            volume,
+        }))
+    }
+
+    /// Whether it has next to nothing of its last snapshot.
+    pub(crate) fn has_lost_data(&self, copies: &Copies) -> anyhow::Result<bool> {
+        Ok(self.is_empty
+            || copies.is_wiped(&self.volume, self.remains)
+            || (self.is_new && is_fresh_checkout(&self.volume, copies)?))
+    }
+}
 
 impl TaskRun<'_> {
     pub(super) async fn check_start(
@@ -30,19 +67,8 @@ impl TaskRun<'_> {
             let volume = self.own_volume(name).await?;
             let is_new = new.contains(name);
             let is_used = self.is_used(&volume).await?;
-            let surveyed = blocking(move || {
-                // Its Pods wait for that disk, whose data is newer than any snapshot.
-                if fstab::check_volume(&volume.path).is_err() {
-                    return Ok(None);
-                }
-                let is_empty = content::is_empty(&volume)?;
-                let saved = volume.status().last_success.filter(|_| !is_used);
-                let remains = content::remains(&volume, saved.map(Into::into))?;
-                let is_doubtful =
-                    is_new || (remains != Remains::Data && may_have_had_files(&volume)?);
-                Ok(is_doubtful.then_some((volume, is_empty, remains, is_new)))
-            });
-            doubtful.extend(surveyed.await?);
+            let survey = blocking(move || Survey::of(volume, is_new, is_used)).await?;
+            doubtful.extend(survey.filter(|survey| survey.is_doubtful));
         }
         if doubtful.is_empty() {
             return Ok(Outcome::default());
@@ -54,10 +80,9 @@ impl TaskRun<'_> {
         blocking(move || {
             let copies = restic.copies(restic.list()?);
             let mut outcome = Outcome::default();
-            for (volume, is_empty, remains, is_new) in doubtful {
-                let is_empty = is_empty
-                    || copies.is_wiped(&volume, remains)
-                    || (is_new && is_fresh_checkout(&volume, &copies)?);
+            for survey in doubtful {
+                let is_empty = survey.has_lost_data(&copies)?;
+                let volume = survey.volume;
                 let position = volume.position(&agent_dir);
                 let Some(newer) = copies.missed_by_start(&volume, position.as_ref(), is_empty)
                 else {
@@ -76,11 +101,14 @@ impl TaskRun<'_> {
 
 /// Whether the directory has files, such as a `.gitkeep`, but not the data of its last snapshot.
 ///
-/// Their age proves nothing, because many apps write all of their files anew.
+/// Their age proves nothing, because many apps write all of their files anew. No app can replace a single file that it mounts.
 fn is_fresh_checkout(volume: &Volume, copies: &Copies) -> anyhow::Result<bool> {
-    let Some(last) = copies.last_of(&volume.name).filter(|_| !volume.is_file()) else {
+    let Some(last) = copies.last_of(&volume.name) else {
         return Ok(false);
     };
+    if volume.is_file() {
+        return Ok(!has_existed_since(&volume.path, last.time.into())?);
+    }
     Ok(Content::of(volume, last.time.into())?.is_far_smaller_than(last))
 }
 

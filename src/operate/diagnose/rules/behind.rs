@@ -1,6 +1,7 @@
 //! A volume that is behind its own backups, as after its disk was put back from an image.
 
 use sampan_message::command;
+use sampan_types::app::App;
 use serde_json::Value;
 
 use super::backup::{volume_command, volume_of};
@@ -9,7 +10,35 @@ use crate::json::Json;
 use crate::kind::check_name;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::offer;
+use crate::text::{offer, stored};
+
+/// Why a container waits whose directory has lost the data of its last snapshot.
+const DATA_MISSING: &str = "VolumeDataMissing";
+
+/// A project's container that its node has not started, as at a boot without one of its directories.
+pub(super) fn data_missing(reader: &Reader<'_>, pod: &Value) -> Outcome {
+    let mut statuses = pod
+        .list("status.initContainerStatuses")
+        .iter()
+        .chain(pod.list("status.containerStatuses"));
+    let Some(status) = statuses.find(|status| status.text("state.waiting.reason") == DATA_MISSING)
+    else {
+        return Ok(None);
+    };
+
+    // The items of a list have no kind.
+    let app = App::of(&serde_json::json!({"kind": "Pod", "metadata": pod["metadata"]}));
+    let restart = || command!("sampan app restart").about(&app.namespace, &app.name);
+    let restore = reader.typed(restart().with("--yes"));
+    let cause = format!(
+        "Project {} waits: {}. If a disk is missing, mount it. To restore the data, run {}; to start without it, run {}",
+        app.name,
+        stored(status.text("state.waiting.message")),
+        offer(&restore),
+        offer(reader.typed(restart().with("--fresh")))
+    );
+    Ok(Some(Finding::new(Layer::Storage, cause, restore)))
+}
 
 pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let Some(volume) = volume_of(reader, claim)? else {

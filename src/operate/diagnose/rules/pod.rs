@@ -62,6 +62,7 @@ const UNFINISHED: &[Rule] = &[
 /// What keeps a Pod from running, ready or not.
 pub(super) const ALIVE: &[Rule] = &[
     (Layer::None, evicted),
+    (Layer::Storage, super::behind::data_missing),
     (Layer::Storage, claim::of_pod),
     (Layer::Storage, claim::volume_elsewhere),
     (Layer::Scheduler, scheduling::unschedulable),

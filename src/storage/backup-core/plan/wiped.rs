@@ -20,16 +20,22 @@ pub enum Remains {
     Data,
 }
 
+impl Remains {
+    /// Whether the data of a snapshot of `saved` bytes is gone.
+    pub fn is_loss_of(self, saved: u64) -> bool {
+        match self {
+            Self::Nothing(bytes) => bytes < saved,
+            // Many apps write all of their files anew.
+            Self::NewFiles(bytes) => bytes < saved.div_ceil(2),
+            Self::Data => false,
+        }
+    }
+}
+
 impl Copies {
     /// Whether the volume has lost the data of its last snapshot.
     pub fn is_wiped(&self, volume: &Volume, remains: Remains) -> bool {
-        let saved = self.last_of(&volume.name).map_or(0, |last| last.bytes);
-        match remains {
-            Remains::Nothing(bytes) => bytes < saved,
-            // Many apps write all of their files anew.
-            Remains::NewFiles(bytes) => bytes < saved.div_ceil(2),
-            Remains::Data => false,
-        }
+        remains.is_loss_of(self.last_of(&volume.name).map_or(0, |last| last.bytes))
     }
 
     /// The snapshot whose data a backup would replace with that of a wiped directory. That backup then begins a new line of

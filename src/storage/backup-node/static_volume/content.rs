@@ -2,7 +2,6 @@
 //!
 //! An empty directory may be the mount point of a missing disk, the inbox of an app, or what is left of a lost machine.
 
-use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -79,6 +78,10 @@ impl Content {
         Ok(())
     }
 
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.files == 0
     }
@@ -105,9 +108,9 @@ pub(crate) fn remains(volume: &Volume, time: Option<SystemTime>) -> anyhow::Resu
     // Editors replace a single file and change its size.
     let time = time.filter(|_| !volume.is_file());
     let (mut bytes, mut has_new_file) = (0_u64, false);
-    let has_data = has_file(volume, &mut |name, file| {
+    let has_data = has_file(volume, &mut |path, file| {
         bytes = bytes.saturating_add(file.len());
-        if PLACEHOLDERS.iter().any(|known| name == *known) {
+        if is_placeholder(path) {
             return false;
         }
         has_new_file = true;
@@ -120,16 +123,41 @@ pub(crate) fn remains(volume: &Volume, time: Option<SystemTime>) -> anyhow::Resu
     })
 }
 
+/// One of the files that make the volume's [`remains`] of `time` its data.
+pub(crate) fn file_from(volume: &Volume, time: SystemTime) -> anyhow::Result<Option<PathBuf>> {
+    if volume.is_file() {
+        return Ok((!is_empty(volume)?).then(|| volume.path.clone()));
+    }
+    let mut found = None;
+    has_file(volume, &mut |path, file| {
+        let is_data = !is_placeholder(path) && created(file) <= time;
+        found = is_data.then(|| volume.path.join(path));
+        is_data
+    })?;
+    Ok(found)
+}
+
+/// Whether a file was modified after `time`.
+pub(crate) fn has_changed_since(volume: &Volume, time: SystemTime) -> anyhow::Result<bool> {
+    has_file(volume, &mut |_, file| {
+        file.modified().is_ok_and(|modified| modified > time)
+    })
+}
+
+fn is_placeholder(path: &Path) -> bool {
+    PLACEHOLDERS.iter().any(|known| path.ends_with(known))
+}
+
 /// Not the time of modification, which an archive brings along.
 fn created(file: &Metadata) -> SystemTime {
     let changed = UNIX_EPOCH + Duration::from_secs(file.ctime().unsigned_abs());
     file.created().unwrap_or(changed)
 }
 
-/// Judges a file by its name and metadata.
-type FileTest<'a> = dyn FnMut(&OsStr, &Metadata) -> bool + 'a;
+/// Judges a file by its path in the volume and its metadata.
+type FileTest<'a> = dyn FnMut(&Path, &Metadata) -> bool + 'a;
 
-/// Stops at the first file that counts. A single file has no name here, and does not count if it is empty.
+/// Stops at the first file that counts. A single file has an empty path here, and does not count if it is empty.
 fn has_file(volume: &Volume, counts: &mut FileTest<'_>) -> anyhow::Result<bool> {
     fn search(
         directory: &Entry,
@@ -145,7 +173,7 @@ fn has_file(volume: &Volume, counts: &mut FileTest<'_>) -> anyhow::Result<bool> 
             }
             let is_found = match directory.child(&name)? {
                 Some(child) if child.metadata.is_dir() => search(&child, &path, excludes, counts)?,
-                Some(child) => counts(&name, &child.metadata),
+                Some(child) => counts(&path, &child.metadata),
                 None => false,
             };
             if is_found {
@@ -160,7 +188,7 @@ fn has_file(volume: &Volume, counts: &mut FileTest<'_>) -> anyhow::Result<bool> 
     }
     let root = Entry::open(&volume.path.canonicalize()?)?;
     if !root.metadata.is_dir() {
-        return Ok(root.metadata.len() > 0 && counts(OsStr::new(""), &root.metadata));
+        return Ok(root.metadata.len() > 0 && counts(Path::new(""), &root.metadata));
     }
     let excludes = Excludes::of_owner(volume)?;
     Ok(search(&root, Path::new(""), &excludes, counts)?)

@@ -1,0 +1,53 @@
+//! Whether an app may start on a directory that lacks the data of a snapshot, or its owner has to choose first. Pure.
+
+use sampan_types::backup::NewerSnapshot;
+use serde::{Deserialize, Serialize};
+
+use crate::snapshot::Snapshot;
+
+/// A snapshot with data that a claim lacks, as a node reports it before a start.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct MissedSnapshot {
+    pub snapshot: NewerSnapshot,
+    /// The node that took it. Empty if the repository does not list it.
+    pub node: String,
+    pub bytes: u64,
+    pub is_file: bool,
+    /// Without it, the app starts, and the volume counts as behind its backups.
+    pub needs_choice: bool,
+}
+
+impl From<&Snapshot> for MissedSnapshot {
+    fn from(snapshot: &Snapshot) -> Self {
+        Self {
+            snapshot: snapshot.into(),
+            node: snapshot.node.clone(),
+            bytes: snapshot.bytes,
+            is_file: snapshot.is_file,
+            needs_choice: true,
+        }
+    }
+}
+
+/// How a directory or file differs from the snapshot that it has missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shortfall {
+    /// The project has no claim for it, so it has not run on it since.
+    Unclaimed,
+    /// It is missing or was wiped while its app was down, or another has taken its place.
+    Lost,
+    /// It was emptied while its app ran, as an inbox is.
+    Emptied,
+    /// It has older data, and nothing in it has changed since the snapshot.
+    Outdated,
+    /// It has older data, on which the app runs or has gone on.
+    Diverged,
+}
+
+impl Shortfall {
+    /// A start must not offer to replace what the app itself has done, because `--yes` would agree.
+    pub fn needs_choice(self) -> bool {
+        matches!(self, Self::Unclaimed | Self::Lost | Self::Outdated)
+    }
+}

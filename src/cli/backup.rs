@@ -27,6 +27,8 @@ use crate::options::local_command;
 use crate::status::ClientConfig;
 use crate::{format, print};
 
+pub(crate) use sampan_volumes_backup_commands::size;
+
 pub(crate) const FILE: &str = "FILE";
 const OUTPUT: &str = "output";
 const PASSPHRASE_FILE: &str = "passphrase-file";
@@ -424,14 +426,6 @@ pub(crate) fn relative(time: Timestamp, now: Timestamp) -> String {
     match time > now {
         true => format!("in {} {name}{plural}", seconds / length),
         false => format!("{} {name}{plural} ago", seconds / length),
-    }
-}
-
-pub(crate) fn size(bytes: u64) -> String {
-    match bytes {
-        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1024)),
-        0x10_0000..0x4000_0000 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
-        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
     }
 }
 

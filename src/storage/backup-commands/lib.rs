@@ -40,8 +40,11 @@ pub use verbs::protect::{
 pub use verbs::relocate::relocate;
 pub use verbs::remove::{BACKUP_FAILED, RemovalRequest, remove, shared_by_path};
 pub use verbs::restart::restart_app;
+pub use verbs::restore::sizes::size;
 pub use verbs::restore::{VolumeRestore, restore, restore_to};
 pub use verbs::start::check_start;
+pub use verbs::start::find::{NewerData, StartFindings, StartingClaims, find_newer_data};
+pub use verbs::start::settle::{DataChoice, accept_directories, bring_back};
 pub use verbs::trash::{empty_trash, trash};
 pub use verbs::undo::backup::request_cluster_backup;
 pub use verbs::undo::{ConfirmedUndo, UndoRequest, confirm_undo, undo};

@@ -8,6 +8,8 @@ mod journal;
 pub(crate) mod others;
 pub(crate) mod pods;
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
@@ -42,6 +44,9 @@ struct Record {
     claims: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     checkpoint: Option<Checkpoint>,
+    /// The IDs of the snapshots that a restore has chosen, by the names of the claims. Release 0.8 ignores them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    snapshots: BTreeMap<String, String>,
     had_pods: bool,
     #[serde(deserialize_with = "Pod::from_list_field")]
     bare_pods: Vec<Pod>,
@@ -91,6 +96,18 @@ impl Hold {
                 self.record.claims.push(volume.claim.name.clone());
             }
         }
+    }
+
+    /// What an interrupted restore had chosen. A backup since then may be of a mix of restored and earlier data.
+    pub(crate) fn chosen_snapshots(&self) -> BTreeMap<String, String> {
+        if self.operation() != Some(&Operation::Restore) {
+            return BTreeMap::new();
+        }
+        self.record.snapshots.clone()
+    }
+
+    pub(crate) fn set_chosen_snapshots(&mut self, snapshots: BTreeMap<String, String>) {
+        self.record.snapshots = snapshots;
     }
 
     pub(crate) fn is_committed(&self) -> bool {

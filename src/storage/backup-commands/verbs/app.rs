@@ -224,7 +224,9 @@ pub async fn restore_app(
             .unwrap_or_default(),
         command!("sampan app snapshots").about(&app.app.namespace, &app.app.name)
     );
-    if selection.extent.path.is_none() {
+    let interrupted = admin.holds.find_hold(&scope.claim_keys()).await?;
+    let has_chosen = request.at.is_none() && !interrupted.chosen_snapshots().is_empty();
+    if selection.extent.path.is_none() && !has_chosen {
         check_is_one_run(tasks, dialog, app, &targets, &copies, &selection)
             .await
             .context("nothing was changed")?;

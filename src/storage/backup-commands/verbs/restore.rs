@@ -3,13 +3,16 @@
 #[cfg(test)]
 pub(crate) mod model;
 pub(crate) mod observe;
+mod pins;
 mod run;
+pub(crate) mod sizes;
 mod steps;
 
 use anyhow::Context as _;
 use sampan_client::ObjectKey;
 use sampan_message::Title;
 use sampan_volumes::claim_name;
+use sampan_volumes_backup_core::task::Extent;
 
 use crate::parts::choice::describe_rivals;
 use crate::parts::consent;
@@ -18,6 +21,7 @@ use crate::parts::hold::Hold;
 use crate::parts::operation::execute;
 use crate::{Admin, AppContents, RestoredVolume, Selection};
 use observe::{copies, observe};
+use pins::Pins;
 use run::Restorer;
 use steps::{Facts, RestoreStep};
 
@@ -45,6 +49,15 @@ pub async fn restore(
     admin: &Admin,
     request: &VolumeRestore<'_>,
 ) -> anyhow::Result<(Vec<RestoredVolume>, Vec<String>)> {
+    restore_pinned(admin, request, Pins::new()).await
+}
+
+/// Like [`restore`], with a snapshot of their own for some claims.
+pub(crate) async fn restore_pinned(
+    admin: &Admin,
+    request: &VolumeRestore<'_>,
+    mut pins: Pins,
+) -> anyhow::Result<(Vec<RestoredVolume>, Vec<String>)> {
     let Admin {
         cluster,
         tasks,
@@ -53,21 +66,21 @@ pub async fn restore(
     } = admin;
     let copies = copies(cluster, tasks, dialog, request.claims, request.selection).await?;
     let mut hold = holds.open(request.claims).await?;
+    if request.is_our_choice() {
+        pins.extend(hold.chosen_snapshots());
+    }
     let name_others = |facts: &Facts| {
         for line in steps::alternatives(request.claims, request.selection, facts) {
             dialog.note(&format!("note: {line}"));
         }
     };
-    let facts = match observe(
-        cluster,
-        tasks,
-        dialog,
-        request,
-        copies.clone(),
-        hold.exists(),
-    )
-    .await
-    {
+    let known = Facts {
+        copies: copies.clone(),
+        pins,
+        has_hold: hold.exists(),
+        ..Facts::default()
+    };
+    let facts = match observe(cluster, tasks, dialog, request, known).await {
         Ok(facts) => facts,
         Err(refusal) => {
             name_others(&Facts {
@@ -111,6 +124,13 @@ pub async fn restore(
     hold.add_claims(&Vec::from_iter(
         facts.replaced.iter().map(|(volume, _)| volume.clone()),
     ));
+    // A whole restore must not go on with the snapshot from which only a part was wanted.
+    let is_whole = request.selection.extent == Extent::default();
+    hold.set_chosen_snapshots(if is_whole {
+        pins::of(&facts)
+    } else {
+        Pins::new()
+    });
     execute(confirmed, holds, &mut hold, &mut restorer).await?;
 
     // The progress lines have buried these notes by now, and the newest copy may have been an empty one.

@@ -1,10 +1,15 @@
-//! Compares a project's directories with their snapshots before `up` starts the app on them.
+//! Compares a project's claims with their other copies before a command starts the app on them.
+
+pub(crate) mod find;
+pub(crate) mod settle;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
 use sampan_types::backup::{NewerSnapshot, Status};
 use sampan_types::keys;
+use sampan_types::release::{self, Release};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::task::Action;
 use sampan_volumes_backup_core::{Volume, annotate, names, random_id};
@@ -17,8 +22,8 @@ use crate::{Cluster, Tasks};
 /// An app must not stay down because its repository is.
 const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Returns the directories that are empty or outdated, each with the snapshot that it lacks. `claims` are the names of those
-/// that the app is about to mount, each with whether it is new.
+/// Records the directories that are empty or outdated as behind, and returns each with the snapshot that it lacks. `claims` are
+/// the names of those that the app is about to mount, each with whether it is new.
 pub async fn check_start(
     cluster: &Cluster,
     tasks: &Tasks,
@@ -29,19 +34,8 @@ pub async fn check_start(
         return Ok(Vec::new());
     }
     let is_new = |volume: &Volume| claims.contains(&(volume.claim.name.as_str(), true));
-    let bound = cluster.volumes().await?;
-    let mut volumes = Volume::list(&cluster.client).await?;
-    volumes.retain(|volume| {
-        let has_opted_out = bound
-            .iter()
-            .any(|(other, frequency)| other.name == volume.name && *frequency == Frequency::Never);
-        volume.is_bind_mount()
-            && volume.claim.namespace == namespace
-            && claims.iter().any(|(name, _)| *name == volume.claim.name)
-            && !has_opted_out
-            && !volume.awaits_recovery()
-            && volume.hold().is_none()
-    });
+    let wanted = Vec::from_iter(claims.iter().map(|(name, _)| *name));
+    let volumes = covered_directories(cluster, namespace, &wanted).await?;
 
     let mut behind = Vec::new();
     for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
@@ -76,6 +70,35 @@ pub async fn check_start(
         }
     }
     Ok(behind)
+}
+
+/// The volumes of these claims that are bind mounts with backups, unless a restore is about to give them other data.
+async fn covered_directories(
+    cluster: &Cluster,
+    namespace: &str,
+    claims: &[&str],
+) -> anyhow::Result<Vec<Volume>> {
+    let bound = cluster.volumes().await?;
+    let mut volumes = Volume::list(&cluster.client).await?;
+    volumes.retain(|volume| {
+        let has_opted_out = bound
+            .iter()
+            .any(|(other, frequency)| other.name == volume.name && *frequency == Frequency::Never);
+        volume.is_bind_mount()
+            && volume.claim.namespace == namespace
+            && claims.contains(&volume.claim.name.as_str())
+            && !has_opted_out
+            && !volume.awaits_recovery()
+            && volume.hold().is_none()
+    });
+    Ok(volumes)
+}
+
+/// Whether the node has the tasks that find newer data and measure the present one.
+// Expires in 0.10: every node then has them.
+pub(crate) async fn knows_newer_data(cluster: &Cluster, node: &str) -> anyhow::Result<bool> {
+    let node = cluster.client.get_opt::<Node>(None, node).await?;
+    Ok(node.is_some_and(|node| release::require(&node, Release::new(0, 9)).is_ok()))
 }
 
 /// The annotations of a volume that starts over. Retention goes by the UID, so its snapshots never displace the earlier ones.

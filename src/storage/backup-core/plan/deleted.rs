@@ -67,6 +67,11 @@ impl DeletedVolumes {
         }
     }
 
+    /// Whether the last prune has seen snapshots of a deleted volume of this `NAMESPACE/NAME`.
+    pub fn has_claim(&self, claim: &str) -> bool {
+        self.0.values().any(|deleted| deleted.claim == claim)
+    }
+
     pub fn expired(&self, policy: &Policy) -> BTreeSet<&str> {
         let expired = self
             .0

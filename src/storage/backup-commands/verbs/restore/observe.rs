@@ -10,8 +10,8 @@ use sampan_volumes_backup_core::plan::source::{Copies, Source};
 use sampan_volumes_backup_repository::config::Config;
 use sampan_volumes_backup_repository::restic::Restic;
 
-use super::VolumeRestore;
 use super::steps::Facts;
+use super::{VolumeRestore, pins, sizes};
 use crate::parts::create::NewClaim;
 use crate::parts::database;
 use crate::parts::replace::dead_nodes;
@@ -72,20 +72,30 @@ pub(crate) async fn copies(
     Ok(copies)
 }
 
+/// Adds to the copies, the pins and the hold that are `known`.
 pub(super) async fn observe(
     cluster: &Cluster,
     tasks: &Tasks,
     dialog: &Dialog,
     request: &VolumeRestore<'_>,
-    copies: Copies,
-    has_hold: bool,
+    known: Facts,
+) -> anyhow::Result<Facts> {
+    let mut facts = gather(cluster, tasks, dialog, request, known).await?;
+    pins::check_not_emptied(request, &facts)?;
+    if request.selection.extent.path.is_none() {
+        facts.sizes = sizes::describe(cluster, tasks, &facts).await?;
+    }
+    Ok(facts)
+}
+
+async fn gather(
+    cluster: &Cluster,
+    tasks: &Tasks,
+    dialog: &Dialog,
+    request: &VolumeRestore<'_>,
+    mut facts: Facts,
 ) -> anyhow::Result<Facts> {
     let selection = request.selection;
-    let mut facts = Facts {
-        copies,
-        has_hold,
-        ..Facts::default()
-    };
     let mut observed = Vec::new();
     for claim in request.claims {
         if cluster.lacks_volume(claim).await? {
@@ -100,7 +110,8 @@ pub(super) async fn observe(
             Err(error) => facts.errors.push(error.to_string()),
         }
     }
-    let plan = restore::plan(observed, &facts.copies, selection, request.node)?;
+    let mut plan = restore::plan(observed, &facts.copies, selection, request.node)?;
+    pins::apply(&mut plan, &facts.pins, &facts.copies)?;
     for (claim, error) in plan.skipped {
         dialog.note(&format!(
             "warning: claim {} is left as it is",

@@ -9,6 +9,7 @@ use sampan_volumes_backup_core::plan::source::{Copies, Source};
 use sampan_volumes_backup_core::task::Extent;
 
 use super::VolumeRestore;
+use super::pins::Pins;
 use crate::parts::choice::question_of_choice;
 use crate::parts::create::{CreateStep, NewClaim};
 use crate::parts::hold::pods::Jobs;
@@ -20,6 +21,7 @@ use crate::{AppContents, Dialog, Selection};
 #[derive(Default)]
 pub(super) struct Facts {
     pub(super) copies: Copies,
+    pub(super) pins: Pins,
     /// The claims that are missing or have no volume.
     pub(super) created: Vec<NewClaim>,
     pub(super) replaced: Vec<(Volume, Source)>,
@@ -29,6 +31,8 @@ pub(super) struct Facts {
     pub(super) orphans: BTreeMap<ObjectKey, UnusedVolume>,
     /// What else the owner should know about the replaced volumes, each line after a line break.
     pub(super) remarks: String,
+    /// The end of each claim's line in the question, with its size then and now.
+    pub(super) sizes: BTreeMap<ObjectKey, String>,
     /// Why some claims are left out.
     pub(super) errors: Vec<String>,
     /// An interrupted command has left a hold on one of the claims.
@@ -254,12 +258,14 @@ pub(super) fn questions(
         }
     }
 
+    let sizes = |claim| facts.sizes.get(claim).map_or("", String::as_str);
     let mut questions = Vec::new();
     if request.is_our_choice() {
         let others = replaced
             .iter()
             .map(|(volume, source)| (&volume.claim, *source));
-        for (claim, source) in created.iter().copied().chain(others) {
+        let all = created.iter().copied().chain(others);
+        for (claim, source) in all.filter(|(claim, _)| !facts.pins.contains_key(&claim.name)) {
             questions.extend(question_of_choice(
                 dialog,
                 &facts.copies,
@@ -279,9 +285,9 @@ pub(super) fn questions(
         }));
     }
     if app.is_some() && !created.is_empty() {
-        let lines = created
-            .iter()
-            .map(|(_, source)| format!("\n  {}", dialog.describe(source, app)));
+        let lines = created.iter().map(|(claim, source)| {
+            format!("\n  {}{}", dialog.describe(source, app), sizes(*claim))
+        });
         questions.push(format!(
             "This creates the missing volumes again, from:{}\nContinue?",
             String::from_iter(lines)
@@ -292,8 +298,9 @@ pub(super) fn questions(
             let moves = node_left_behind(volume)
                 .map(|former| format!("; the claim moves from node {former} to {}", volume.node));
             format!(
-                "\n  {}{}",
+                "\n  {}{}{}",
                 dialog.describe(source, app),
+                sizes(&volume.claim),
                 moves.unwrap_or_default()
             )
         });

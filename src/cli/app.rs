@@ -96,7 +96,8 @@ pub(crate) fn cli() -> Command {
             without_json(
                 Action::Restart,
                 "Restart an app, and wait until it is ready",
-            ),
+            )
+            .args([compose::fresh(), volume::yes_argument()]),
             of_app(Action::Backup, "Back up an app's volumes now"),
             of_app(Action::Snapshots, "List the snapshots of an app's volumes"),
             without_json(
@@ -313,7 +314,7 @@ impl Invocation<'_> {
             Action::Restart => {
                 let options = StartOptions {
                     restarts: true,
-                    checks_data: true,
+                    newer_data: Some(compose::data_choice(self.matches)),
                     ..StartOptions::default()
                 };
                 match self.project {

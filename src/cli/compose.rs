@@ -25,6 +25,7 @@ use sampan_compose::model::Project;
 use sampan_compose::plan::Plan;
 use sampan_message::{ProjectFlags, Title, command};
 use sampan_util::text::one_line;
+use sampan_volumes_backup_commands::DataChoice;
 use serde_json::json;
 
 use self::flags::{Action, COMMAND, SERVICE};
@@ -33,7 +34,7 @@ use crate::volume::claims::compose_claim;
 use crate::volume::console::Terminal;
 use crate::{cluster_access, connection, print, style, tools};
 
-pub(crate) use self::flags::{cli, log_arguments};
+pub(crate) use self::flags::{cli, fresh, log_arguments};
 
 pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     repeat_project_flags(matches);
@@ -125,6 +126,24 @@ fn texts(matches: &ArgMatches, id: &str) -> Vec<String> {
         .flatten()
         .cloned()
         .collect()
+}
+
+/// What a command that starts a project does if that lacks newer data.
+pub(crate) fn data_choice(matches: &ArgMatches) -> DataChoice {
+    let is_set = |id| {
+        matches
+            .try_get_one(id)
+            .is_ok_and(|flag| flag == Some(&true))
+    };
+    if is_set("fresh") {
+        DataChoice::StartAfresh
+    } else if is_set("yes") {
+        DataChoice::BringBack
+    } else if crate::confirm::is_interactive() {
+        DataChoice::Ask
+    } else {
+        DataChoice::Refuse
+    }
 }
 
 pub(crate) fn log_options(matches: &ArgMatches) -> LogOptions {
@@ -452,6 +471,7 @@ impl Invocation<'_> {
             dry_run: self.flag("dry-run"),
             one_off: None,
             may_ask: crate::confirm::is_interactive() && !self.flag("yes"),
+            newer_data: data_choice(self.arguments),
             sizes: self
                 .arguments
                 .try_get_many::<(String, u64)>("size")
@@ -493,7 +513,7 @@ impl Invocation<'_> {
             restarts: self.action == Action::Restart,
             no_deps: self.flag("no-deps"),
             timeout_seconds: self.number("timeout"),
-            checks_data: true,
+            newer_data: Some(data_choice(self.arguments)),
         }
     }
 

@@ -230,7 +230,7 @@ fn start() -> Command {
         Action::Start,
         "Start stopped services, and wait until they are ready",
     )
-    .args([services(), without_effect("wait")])
+    .args([services(), without_effect("wait"), fresh(), yes()])
 }
 
 fn restart() -> Command {
@@ -245,6 +245,8 @@ fn restart() -> Command {
             "no-deps",
             "Do not restart dependent services, even if their depends_on has restart: true",
         ),
+        fresh(),
+        yes(),
     ])
 }
 
@@ -520,7 +522,7 @@ fn env() -> Arg {
 }
 
 /// The flags of a command that may be the first to create the project's volumes.
-fn docker_data() -> [Arg; 3] {
+fn docker_data() -> [Arg; 4] {
     [
         flag(
             "no-copy",
@@ -530,6 +532,7 @@ fn docker_data() -> [Arg; 3] {
             "no-docker-check",
             "Continue even if Docker does not respond, or its containers use the same directories",
         ),
+        fresh(),
         yes(),
     ]
 }
@@ -545,6 +548,13 @@ fn remove_orphans() -> Arg {
     flag(
         "remove-orphans",
         "Also remove the services that the file no longer has",
+    )
+}
+
+pub(crate) fn fresh() -> Arg {
+    flag(
+        "fresh",
+        "Start without the newer data that the trash or the backups have for a Compose project; --yes restores it instead",
     )
 }
 

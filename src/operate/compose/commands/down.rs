@@ -16,6 +16,7 @@ use super::api::{
 };
 use super::changes::known_services;
 use super::error::{CommandError, Result};
+use super::originals::bind_source;
 use crate::convert::names;
 use crate::model::Project;
 
@@ -123,7 +124,13 @@ impl Session {
                 || volumes
                     .iter()
                     .any(|volume| volume.claim.name == name && !volume.is_static);
-            if is_meant && has_trash && !in_use.contains(&name) && is_disposable(claim, project) {
+            let is_unwanted = is_meant && !in_use.contains(&name);
+            let goes = is_unwanted && has_trash && is_disposable(claim, project);
+            // A bind mount stays, but owners who reset a project empty that by hand.
+            if goes || (is_unwanted && bind_source(claim).is_some()) {
+                self.discard(&[name]).await?;
+            }
+            if goes {
                 self.remove(&[claim], None).await?;
                 trashed.push(name);
             } else {

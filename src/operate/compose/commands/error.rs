@@ -111,6 +111,8 @@ pub enum CommandError {
     CopyBack(String, #[source] Cause),
     #[error("volume {claim} could not be created", claim = Title::own(_0))]
     Unbound(String),
+    #[error("the services were not started, because their data is not back")]
+    NotRestored(#[source] Cause),
     #[error("cannot list the volumes")]
     Volumes(#[source] Cause),
     #[error("nothing was changed: replicated volumes are disabled in this cluster")]

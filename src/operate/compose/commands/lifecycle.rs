@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sampan_api::json::Json as _;
+use sampan_volumes_backup_commands::DataChoice;
 use serde_json::{Value, json};
 
 use super::api::{WORKLOAD_KINDS, Write, is_ours, pod_spec, title};
@@ -25,8 +26,8 @@ pub struct StartOptions {
     pub restarts: bool,
     pub no_deps: bool,
     pub timeout_seconds: Option<u32>,
-    /// Whether a start looks for wiped directories. After a restore or an undo, older data is what the owner chose.
-    pub checks_data: bool,
+    /// `None` after a restore or an undo, when older data is what the owner chose.
+    pub newer_data: Option<DataChoice>,
 }
 
 impl Session {
@@ -91,8 +92,8 @@ impl Session {
             chosen.push(related);
         }
 
-        if options.checks_data {
-            self.warn_of_wiped_data(&chosen).await?;
+        if let Some(choice) = options.newer_data {
+            Box::pin(self.settle_newer_data(&chosen, choice)).await?;
         }
 
         let mut plan = Plan::default();

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use sampan_api::json::Json as _;
 use sampan_message::{Title, command};
+use sampan_volumes_backup_commands::DataChoice;
 use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
 
-use super::api::{Write, counterpart, title};
+use super::api::{CLAIM, Write, counterpart, title};
 use super::changes::{self, Change, Changes};
 use super::docker_images::diverged_images;
 use super::error::{CommandError, Result};
@@ -41,6 +42,7 @@ pub struct UpOptions {
     pub dry_run: bool,
     /// Whether a question reaches the user: there is a terminal, and no `--yes`.
     pub may_ask: bool,
+    pub newer_data: DataChoice,
     /// Bytes by claim, or with an empty name for all.
     pub sizes: Vec<(String, u64)>,
     /// The service that `run` has added to the project. It gets its claims and dependencies, but does not start.
@@ -139,7 +141,9 @@ impl Session {
         }
         self.confirm_routes(&mut plan, &survey.record, &live, options)
             .await;
-        let steps = self.check(project, &plan, &survey, &live, options).await?;
+        let mut steps = self.check(project, &plan, &survey, &live, options).await?;
+        let data = Box::pin(self.decide_on_newer_data(project, &plan, &survey, options)).await?;
+        steps.copies.retain(|copy| !data.undeletes(&copy.claim));
         let update = self
             .plan_update(project, &plan, &survey, &live, options)
             .await?;
@@ -154,9 +158,8 @@ impl Session {
         }
         self.confirm_copies(&steps.copies, &survey).await?;
 
-        let change_of = |object| steps.changes.get(&title(object)).copied();
-        self.apply(&plan.namespace_object, change_of(&plan.namespace_object))
-            .await?;
+        let change = steps.changes.get(&title(&plan.namespace_object));
+        self.apply(&plan.namespace_object, change.copied()).await?;
         if !key_secret.has("metadata.uid") {
             self.write(Write::Create, &key_secret).await?;
         }
@@ -168,9 +171,13 @@ impl Session {
         self.record_versions(&survey.record, project, &facts.images)
             .await?;
         self.provide_file_key(&plan, &survey).await?;
+        if Box::pin(self.settle_volumes(&data, &plan, &survey)).await? {
+            survey.claims = self.list(CLAIM).await?;
+            steps = Box::pin(self.check(project, &plan, &survey, &live, options)).await?;
+        }
         self.create_claims(&plan, &survey, &steps.copies, &steps.copy_users)
             .await?;
-        self.warn_of_newer_data(project, &plan, &survey).await;
+        Box::pin(self.settle_planned_directories(&data, project, &plan, &survey)).await?;
         self.replicate(&steps.conversions, &survey).await?;
 
         let (last, first): (Vec<&Value>, Vec<&Value>) = steps
@@ -179,7 +186,8 @@ impl Session {
             .partition(|object| PRUNED_LAST.contains(&object.text("kind")));
         self.remove(&first, None).await?;
         for object in plan.policies.iter().chain(&plan.shared) {
-            self.apply(object, change_of(object)).await?;
+            let change = steps.changes.get(&title(object));
+            self.apply(object, change.copied()).await?;
         }
         self.close_joined_networks(&plan).await?;
         let is_update = update.is_some();
@@ -190,7 +198,8 @@ impl Session {
                 command!("sampan compose undo")
             ));
         }
-        rolled_out?;
+        let recorded = self.end_discarding(&plan).await;
+        rolled_out.and(recorded)?;
         self.remove(&last, None).await?;
         Ok((self.summary(&plan, &survey, saved).await?, plan.one_off))
     }

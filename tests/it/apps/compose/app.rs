@@ -68,6 +68,7 @@ fn an_app_is_backed_up_restored_and_undone_as_a_whole() {
     a_removed_release_comes_back_as_printed(host);
     a_project_whose_directory_has_vanished_is_restored_or_removed(host);
     what_a_project_writes_comes_back_and_is_never_dropped_in_silence(host);
+    a_project_starts_with_its_newest_data_or_by_the_owners_choice(host);
 }
 
 fn a_project_is_restored_without_a_trace_or_its_shared_directory(host: &Host) {
@@ -268,13 +269,13 @@ fn what_a_project_writes_comes_back_and_is_never_dropped_in_silence(host: &Host)
         ),
         &["./data on node a is empty or out of date", "--as-newest"],
     );
-    assert_has(
-        &host.run(
-            "notes",
-            "sampan compose down; : >app.db; sampan app backup notes; sampan compose up",
-        ),
-        &["./app.db on node a is empty or out of date"],
+    let said = host.refusal(
+        "notes",
+        "sampan compose down; : >app.db; sampan app backup notes; sampan compose up </dev/null",
     );
+    assert_has(&said, &["./app.db is missing, empty or out of date"]);
+    // It was emptied while the app ran.
+    assert!(!said.contains("./data is missing"), "{said}");
     assert_has(
         &host.refusal(
             "notes",
@@ -287,6 +288,59 @@ fn what_a_project_writes_comes_back_and_is_never_dropped_in_silence(host: &Host)
             "give --at the time",
         ],
     );
+    host.run("notes", "sampan compose up --yes");
+    assert_eq!(host.run("notes", "cat app.db"), "record");
+}
+
+fn a_project_starts_with_its_newest_data_or_by_the_owners_choice(host: &Host) {
+    let web = json!({"image": "sampan.test/old:1", "restart": "always", "stop_grace_period": "1s", "volumes": ["./data:/data", "tables:/tables"]});
+    let project = json!({"services": {"web": web}, "volumes": {"tables": {}}});
+    host.write_file("diary/compose.yaml", &project.to_string());
+    let exec = |script: &str| {
+        let command = format!("sampan compose exec -T web sh -c '{script}' </dev/null");
+        host.run("diary", &command)
+    };
+    host.run("diary", "sampan compose up");
+    exec("printf entry | tee /data/entries >/tables/entries");
+
+    let said = host.refusal(
+        "diary",
+        "sampan app remove diary --yes; rm -r data; sampan compose up </dev/null",
+    );
+    assert_has(
+        &said,
+        &[
+            "volume tables would start empty",
+            "./data is missing",
+            "--fresh",
+        ],
+    );
+    host.run("diary", "test ! -e data; sampan compose up --yes");
+    assert_eq!(exec("cat /data/entries /tables/entries"), "entryentry");
+
+    // No command starts this Pod, as at a boot.
+    host.run("diary", "rm -r data; kubectl delete pod -n diary web-0");
+    eventually("the Pod waits, and both ways are named", || {
+        let said = host.run("", "sampan why pod/web-0 -n diary || :");
+        let has_both = ["--yes", "--fresh"]
+            .iter()
+            .all(|flag| said.contains(&format!("app restart diary -n diary {flag}")));
+        has_both.then_some(()).ok_or(said)
+    });
+    assert_has(
+        &host.run("", "sampan app restart diary -n diary --yes"),
+        &["1 KiB then, EMPTY now"],
+    );
+
+    exec("rm /tables/entries");
+    assert_has(
+        &host.refusal(
+            "",
+            "sampan app backup diary; sampan app restore diary --yes",
+        ),
+        &["has been emptied", "--snapshot", "--at"],
+    );
+    assert_eq!(exec("cat /data/entries"), "entry");
 }
 
 fn write_chart(host: &Host) {

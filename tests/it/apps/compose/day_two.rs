@@ -102,8 +102,19 @@ fn dockers_habits_work_or_are_explained(host: &Host) {
         "{logs}"
     );
     assert_has(
-        &host.run("notes", "rm disk/*; sampan compose -p journal start"),
-        &["./disk on node a is empty or out of date"],
+        &host.refusal(
+            "notes",
+            "rm disk/*; sampan compose -p journal start </dev/null",
+        ),
+        &[
+            "./disk is missing, empty or out of date",
+            "--yes",
+            "--fresh",
+        ],
+    );
+    host.run(
+        "notes",
+        "sampan compose -p journal start --yes; cmp dump disk/dump",
     );
 }
 

@@ -3,14 +3,15 @@
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sampan_util::text::is_unprintable;
 
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a question on a terminal waits for its answer.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Whether there is a user to ask.
 pub(crate) fn is_interactive() -> bool {
@@ -22,39 +23,53 @@ pub(crate) fn ask(heading: &str, items: &[String]) -> anyhow::Result<()> {
     let item = |text: &String| format!("  {}\n", text.replace(is_unprintable, " "));
     let items = String::from_iter(items.iter().map(item));
     show(&format!("{heading}\n{items}Continue? [y/N] "))?;
-    check_answer(&read_answer()?)
+    await_yes()
 }
 
-/// Like [`ask`], for a command that released versions ran without a question. It goes on if nobody answers, because a script
-/// may have a terminal too.
-pub(crate) fn ask_with_timeout(effect: &str) -> anyhow::Result<()> {
+/// Like [`ask`], for a command that released versions ran without a question. A script without a terminal, or a job in the
+/// background, is not asked.
+pub(crate) fn ask_in_foreground(effect: &str) -> anyhow::Result<()> {
     // A job in the background would be stopped if it read the terminal.
     let is_in_background = tcgetpgrp(io::stdin()).is_ok_and(|group| group != getpgrp());
     if !is_interactive() || is_in_background {
         return Ok(());
     }
-    let seconds = TIMEOUT.as_secs();
-    show(&format!(
-        "{effect}\nWithout an answer, this goes on in {seconds} s. Continue? [y/N] "
-    ))?;
+    show(&format!("{effect}\nContinue? [y/N] "))?;
 
-    let (sender, answers) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        // The end of the input is no answer: a script's terminal has it at once, and after Ctrl-D a person can still type.
-        let deadline = Instant::now() + TIMEOUT;
-        while Instant::now() < deadline {
+    await_yes_from(TIMEOUT, || {
+        // The end of the input is no answer: after Ctrl-D a person can still type.
+        loop {
             match read_answer() {
                 Ok(answer) if answer.is_empty() => std::thread::sleep(Duration::from_millis(100)),
-                answer => return drop(sender.send(answer)),
+                answer => return answer,
             }
         }
-    });
-    match answers.recv_timeout(TIMEOUT) {
-        Ok(answer) => check_answer(&answer?),
-        Err(_) => Ok(show(
-            "\nThere was no answer, so this goes on. --yes skips the wait.\n",
-        )?),
+    })
+}
+
+/// Reads the answer to a question that has been shown, and fails unless it is yes. A pipe may take as long as it likes.
+pub(crate) fn await_yes() -> anyhow::Result<()> {
+    if is_interactive() {
+        await_yes_from(TIMEOUT, read_answer)
+    } else {
+        check_answer(&read_answer()?)
     }
+}
+
+fn await_yes_from(
+    timeout: Duration,
+    read: impl FnOnce() -> io::Result<String> + Send + 'static,
+) -> anyhow::Result<()> {
+    let (sender, answers) = std::sync::mpsc::channel();
+    std::thread::spawn(move || drop(sender.send(read())));
+    let Ok(answer) = answers.recv_timeout(timeout) else {
+        crate::print::warn("");
+        anyhow::bail!(
+            "nothing was changed, because there was no answer in {} minutes; in a script, add --yes",
+            timeout.as_secs() / 60
+        );
+    };
+    check_answer(&answer?)
 }
 
 fn show(question: &str) -> io::Result<()> {
@@ -75,11 +90,33 @@ fn read_answer() -> io::Result<String> {
     Ok(answer)
 }
 
-pub(crate) fn check_answer(answer: &str) -> anyhow::Result<()> {
+fn check_answer(answer: &str) -> anyhow::Result<()> {
     if !answer.ends_with('\n') {
         crate::print::warn("");
     }
     let is_yes = ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str());
     anyhow::ensure!(is_yes, "nothing was changed; answer yes, or add --yes");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn only_a_yes_in_time_agrees() {
+        let typed = |answer: &'static str| await_yes_from(TIMEOUT, move || Ok(answer.to_owned()));
+        assert!(typed("y\n").is_ok() && typed(" Yes\n").is_ok());
+        assert!(typed("n\n").is_err() && typed("\n").is_err() && typed("").is_err());
+
+        let (_keyboard, keys) = std::sync::mpsc::channel::<String>();
+        let silence = move || keys.recv().map_err(io::Error::other);
+        let error = await_yes_from(Duration::from_millis(10), silence).unwrap_err();
+        let error = error.to_string();
+        assert!(
+            error.contains("no answer") && error.contains("--yes"),
+            "{error}"
+        );
+    }
 }

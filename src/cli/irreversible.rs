@@ -64,7 +64,7 @@ pub(crate) fn confirm(path: &str, matches: &ArgMatches) -> anyhow::Result<()> {
 /// Asks the question of the command at `path`, if it has one, unless `--yes` is given.
 pub(crate) fn ask(path: &str, matches: &ArgMatches) -> anyhow::Result<()> {
     match effect_of(path) {
-        Some(effect) if !matches.get_flag(YES) => confirm::ask_with_timeout(effect),
+        Some(effect) if !matches.get_flag(YES) => confirm::ask_in_foreground(effect),
         _ => Ok(()),
     }
 }

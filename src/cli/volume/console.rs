@@ -109,9 +109,7 @@ impl Console for Terminal {
         }
         let question = sampan_util::text::printable(question);
         drop(write!(std::io::stderr(), "{question} [y/N] "));
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
-        crate::confirm::check_answer(&answer)
+        crate::confirm::await_yes()
     }
 
     fn describe(&self, snapshot: &Snapshot) -> String {

@@ -32,7 +32,7 @@ fn the_first_tutorial_works_as_it_is_written() {
 
     command_line::reports_have_json_and_colour(&machine);
     command_line::previews_and_refusals_change_nothing(&machine);
-    command_line::a_question_without_an_answer_goes_on(&machine);
+    command_line::a_question_waits_for_a_yes(&machine);
     let (has_succeeded, screen) = on_terminal(&machine, "sampan uninstall", "");
     assert!(
         has_succeeded && screen.contains("kept: ") && screen.lines().count() < 10,

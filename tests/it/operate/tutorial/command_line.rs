@@ -124,12 +124,14 @@ pub(super) fn previews_and_refusals_change_nothing(machine: &Machine) {
     assert_eq!(data(machine), before);
 }
 
-pub(super) fn a_question_without_an_answer_goes_on(machine: &Machine) {
-    let (_, screen) = on_terminal(machine, "sampan notify remove webhook", "");
-    assert!(
-        screen.contains("goes on in 30 s") && screen.contains("Removed the target"),
-        "{screen}"
-    );
+pub(super) fn a_question_waits_for_a_yes(machine: &Machine) {
+    // Longer than the 30 s after which earlier releases went on.
+    let remove = "sampan notify remove webhook";
+    let line = format!("timeout --foreground 33 {remove}");
+    let (has_succeeded, screen) = on_terminal(machine, &line, "");
+    assert!(!has_succeeded && screen.contains("[y/N]"), "{screen}");
+    let (_, screen) = on_terminal(machine, remove, "y\n");
+    assert!(screen.contains("Removed the target"), "{screen}");
     let (has_succeeded, screen) = on_terminal(machine, "sampan dashboard disable --yes", "");
     assert!(has_succeeded && !screen.contains("[y/N]"), "{screen}");
 }

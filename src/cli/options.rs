@@ -109,6 +109,9 @@ pub(crate) fn run_check(
     settings: Settings,
     check: fn(Settings) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    // Before any warning: a cluster upgrade repeats only the first line of a refusal.
+    crate::version_floor::check(&settings)?;
+
     let of_options = sampan_daemon::option_warnings(&settings);
     for warning in sampan_daemon::environment_warnings()
         .into_iter()
@@ -116,8 +119,7 @@ pub(crate) fn run_check(
     {
         print::warn(format_args!("warning: {warning}"));
     }
-    check(settings.clone())?;
-    crate::version_floor::check(&settings)
+    check(settings)
 }
 
 fn flag(name: &'static str, arity: Arity) -> Arg {

@@ -311,6 +311,16 @@ impl Cgroups {
         self.hierarchy.container_files(&self.kubepods)
     }
 
+    /// Whether the kernel accounts for swap. Otherwise the runtime fails on a limit for it.
+    pub fn can_limit_swap(&self) -> bool {
+        let file = match self.version() {
+            Version::V1 => "memory.memsw.limit_in_bytes",
+            Version::V2 => "memory.swap.max",
+        };
+        let directory = self.hierarchy.directory("memory", &self.kubepods);
+        directory.is_some_and(|directory| directory.join(file).exists())
+    }
+
     pub fn hierarchy(&self) -> &Hierarchy {
         &self.hierarchy
     }

@@ -5,11 +5,15 @@
 
 pub mod charged_copy;
 mod copy;
+pub(crate) mod create;
 pub mod disks;
 mod fill;
 mod identity;
 mod image_root;
 pub mod interruption;
+pub mod limits;
+pub mod stop_signal;
+pub mod volume_options;
 
 use std::fs::File;
 use std::io;
@@ -45,6 +49,11 @@ pub(crate) enum Error {
         annotation: &'static str,
         entry: String,
     },
+    #[error("the annotation {annotation} has {value:?}, which is invalid or not allowed there")]
+    Value {
+        annotation: &'static str,
+        value: String,
+    },
     #[error(
         "{name:?} is neither listed in the image's {file} nor an ID from 0 to {}",
         i32::MAX
@@ -71,8 +80,27 @@ pub(crate) enum Error {
     Runtime(#[from] sampan_cri::Error),
     #[error(transparent)]
     Volume(#[from] crate::volumes::Error),
+    #[error(transparent)]
+    Create(sampan_cri::Error),
+    #[error("cannot set the container's limits and mount flags, which needs containerd: {0}")]
+    Spec(String),
     #[error("the pod is being stopped")]
     Stopping,
+}
+
+impl Error {
+    fn value(annotation: &'static str, value: &str) -> Self {
+        Self::Value {
+            annotation,
+            value: value.to_owned(),
+        }
+    }
+}
+
+/// Whether the Pod is a Compose service's. What follows from this needs no new Pod in a deployed project.
+fn is_compose(pod: &Pod) -> bool {
+    let labels = pod.metadata.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
 }
 
 /// Whether a sysctl belongs to a namespace that the Pod does not share with its node.
@@ -90,7 +118,7 @@ pub(crate) fn allows_sysctl(pod: &Pod, name: &str) -> bool {
         && is_namespaced_sysctl(name, pod::is_host_network(pod), host_ipc)
 }
 
-/// Fills the container's empty volumes and resolves its user and groups. The image is mounted only if either needs it.
+/// Prepares and fills the container's volumes, and resolves its user and groups. The image is mounted only if either needs it.
 pub(crate) async fn prepare(
     start: &StartSequence,
     container: &Container,
@@ -98,6 +126,15 @@ pub(crate) async fn prepare(
     environment: &Environment,
 ) -> Result<Identity, Error> {
     let names = IdentityNames::of(&start.pod, container)?;
+    // These are used later, but a wrong entry is an error of the configuration.
+    stop_signal::of(&start.pod, container)?;
+    limits::Limits::of(&start.pod, container)?;
+
+    for preparation in volume_options::preparations(&start.pod, container, &start.volumes)? {
+        let applied = start.disk.run(move || preparation.apply());
+        applied.await.ok_or(Error::Stopping)??;
+    }
+
     let mut targets = fill::targets(&start.pod, container, &start.volumes, environment)?;
     if !targets.is_empty() {
         let pending = start.disk.run(move || {

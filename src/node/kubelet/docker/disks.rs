@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{Mode, OFlags};
 use sampan_cri::runtime::v1::{Mount, MountPropagation};
-use sampan_types::keys;
 use sampan_util::mountinfo::{self, MountInfo};
 use sampan_util::text::shell_word;
 
@@ -51,9 +50,8 @@ struct Decision {
 
 /// Whether this is a claim or a host path of a Compose service.
 pub(crate) fn applies(pod: &Pod, volume: &str) -> bool {
-    let labels = pod.metadata.labels.as_ref();
     let mut volumes = pod::spec(pod).volumes.iter().flatten();
-    labels.is_some_and(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
+    super::is_compose(pod)
         && volumes.any(|found| {
             found.name == volume
                 && (found.host_path.is_some() || found.persistent_volume_claim.is_some())

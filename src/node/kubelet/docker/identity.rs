@@ -99,7 +99,7 @@ impl Identity {
 }
 
 /// The container's values in a list of `CONTAINER=VALUE`. A misspelt container is an error, since it might run as root.
-fn values(
+pub(super) fn values(
     pod: &Pod,
     annotation: &'static str,
     container: &Container,

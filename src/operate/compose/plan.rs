@@ -126,6 +126,8 @@ pub struct FileContent {
     /// The path below the directory that was asked for; empty if that path is this file.
     pub relative_path: String,
     pub mode: u32,
+    /// The IDs of its user and group.
+    pub owner: (u32, u32),
     pub bytes: Vec<u8>,
 }
 
@@ -145,6 +147,8 @@ pub struct ClusterFacts {
     /// The home node's internal address, for `host-gateway`.
     pub home_address: Option<IpAddr>,
     pub home_labels: BTreeMap<String, String>,
+    /// Why the home node would ignore the annotations that are new in 0.9, if it would.
+    pub home_is_outdated: Option<String>,
     /// The networks that others have made internal, by their label, each with that project's namespace or `Docker`.
     pub internal_networks: BTreeMap<String, String>,
     /// The claims in the project's namespace by name, each with its [`keys::COMPOSE_SOURCE`] or an empty text.

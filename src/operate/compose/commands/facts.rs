@@ -10,6 +10,7 @@ use std::path::Path;
 use sampan_api::json::Json as _;
 use sampan_client::ListParams;
 use sampan_types::keys;
+use sampan_types::release::{self, Release};
 use serde_json::Value;
 
 use super::api::{CLAIM, has_pool_address, label, workload_of};
@@ -185,6 +186,7 @@ impl Session {
                 .map(|node| label(node, "kubernetes.io/hostname").to_owned())
                 .collect(),
             home_address: address.and_then(|address| address.text("address").parse().ok()),
+            home_is_outdated: survey.home().and_then(lacks_current_release),
             home_labels: labels
                 .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
                 .collect(),
@@ -237,6 +239,13 @@ fn servers(workloads: &[Value], pods: &[Value], now: i64) -> BTreeSet<String> {
     };
     let servers = workloads.iter().filter(is_server);
     servers.map(|workload| workload.name().to_owned()).collect()
+}
+
+// Expires in 0.10: every node then reads the annotations of 0.9.
+fn lacks_current_release(node: &Value) -> Option<String> {
+    let node = serde_json::from_value(node.clone()).ok()?;
+    let lack = release::require(&node, Release::new(0, 9)).err()?;
+    Some(lack.to_string())
 }
 
 fn has_public_address(node: &Value) -> bool {
@@ -319,6 +328,7 @@ fn read_files(path: &Path, relative: &Path, files: &mut Vec<FileContent>) -> Opt
     files.push(FileContent {
         relative_path: relative.to_str()?.to_owned(),
         mode: metadata.mode() & 0o777,
+        owner: (metadata.uid(), metadata.gid()),
         bytes,
     });
     Some(())

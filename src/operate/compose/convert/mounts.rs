@@ -402,9 +402,9 @@ fn file<'a>(
     }
 
     let content = FileContent {
-        relative_path: String::new(),
         mode,
         bytes,
+        ..FileContent::default()
     };
     let target = Path::new(directory).join(entry.target.as_ref().unwrap_or(&entry.source));
     Some(ContainerMount::new(

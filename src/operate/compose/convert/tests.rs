@@ -57,9 +57,9 @@ impl Case {
 
     fn file(mut self, path: &str, text: &str) -> Self {
         let content = FileContent {
-            relative_path: String::new(),
             mode: 0o644,
             bytes: text.into(),
+            ..FileContent::default()
         };
         self.facts.paths.insert(path.into(), PathKind::File);
         self.facts.contents.insert(path.into(), vec![content]);

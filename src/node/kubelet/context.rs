@@ -14,6 +14,7 @@ use crate::plugins::devices::DeviceManager;
 use crate::plugins::dra::DraManager;
 use crate::relist::Relister;
 use crate::resolv::{ClusterDnsConfig, HostResolvConf};
+use crate::retained::RetainedContainers;
 use crate::runtime::{self, info, pause, selection};
 use crate::settings::Settings;
 use crate::shim_groups::ShimGroups;
@@ -45,6 +46,7 @@ pub struct Context {
     pub puller: Puller,
     pub update_hook: Option<crate::updates::UpdateHook>,
     pub image_volumes: ImageVolumes,
+    pub retained: RetainedContainers,
     pub handlers: Handlers,
     pub csi: Arc<CsiManager>,
     pub devices: Arc<DeviceManager>,

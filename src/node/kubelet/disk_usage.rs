@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::manager::PodView;
 use crate::pod;
+use crate::retained;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_api::quantity::Quantity;
 use sampan_cri::runtime::v1::{ContainerStatsFilter, ListContainerStatsRequest};
@@ -31,15 +32,22 @@ pub struct PodDiskUsage {
 
 pub async fn measure(context: &Context, view: &PodView) -> PodDiskUsage {
     let (dirs, owned) = (context.dirs.of(&view.pod), view.clone());
+    let agent_dir = context.dirs.root.clone();
     let walk = task::spawn_blocking(move || {
         let PodView { pod, runtime, .. } = &owned;
         let volume = |name| size_of(&dirs.volume("kubernetes.io~empty-dir", name));
         let logs = pod::containers(pod)
             .map(|(_, c)| (c.name.clone(), size_of(&dirs.container_logs(&c.name))));
         let mounts = mountinfo::read().unwrap_or_default();
-        let layers = runtime
-            .live()
-            .filter_map(|run| Some((run.name.clone(), size_of(upper_dir(&mounts, &run.id)?))));
+        let mut layers =
+            HashMap::<_, _>::from_iter(runtime.live().filter_map(|run| {
+                Some((run.name.clone(), upper_dir(&mounts, &run.id)?.to_owned()))
+            }));
+        // These also count while the container waits for its restart.
+        layers.extend(retained::layers_of(&agent_dir, pod));
+        let layers = layers
+            .into_iter()
+            .map(|(name, path)| (name, size_of(&path)));
         PodDiskUsage {
             empty_dirs: empty_dirs(pod)
                 .map(|(name, _)| (name.to_owned(), volume(name)))
@@ -114,7 +122,7 @@ pub fn empty_dirs(pod: &Pod) -> impl Iterator<Item = (&str, Option<Quantity>)> {
 }
 
 /// Allocated blocks below a directory, like `du -x`: hard links count once, other file systems not at all.
-fn size_of(path: &Path) -> Size {
+pub(crate) fn size_of(path: &Path) -> Size {
     const BLOCK: u64 = 512;
     let mut total = Size::default();
     let Ok(root) = std::fs::symlink_metadata(path) else {

@@ -11,12 +11,14 @@ pub mod thresholds;
 
 pub use thresholds::{EvictionPolicy, Pressure, Signal};
 
+use crate::config::container::log_path;
 use crate::context::Context;
 use crate::disk_usage::{self, Size};
 use crate::images::Puller;
 use crate::manager::{ManagerInbox, ManagerMessage, PodView, PodViews};
 use crate::node::node_reference;
 use crate::plan::Verdict;
+use crate::retained;
 use crate::settings::Settings;
 use crate::state::{ContainerRun, RunState};
 use crate::{log_rotation, pod, qos};
@@ -151,6 +153,8 @@ impl EvictionManager {
                 if let Some(links) = &self.context.log_links {
                     links.remove(&view.pod, &dead.name, &dead.id);
                 }
+                let log = view.logs.join(log_path(&dead.name, dead.restart_count));
+                retained::save_logs(&self.context, log).await;
                 log_rotation::remove(&view.logs, &dead.name, dead.restart_count).await;
                 self.notes
                     .send(ManagerMessage::Changed(pod::uid(&view.pod).to_owned()));

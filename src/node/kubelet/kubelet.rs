@@ -21,6 +21,7 @@ use crate::plugins::pod_resources::PodResourcesServer;
 use crate::plugins::{self, DEVICE_PLUGINS, PLUGINS, POD_RESOURCES, REGISTRY};
 use crate::relist::RelistLoop;
 use crate::resolv::{ClusterDnsConfig, HostResolvConf};
+use crate::retained::{self, RetainedContainers};
 use crate::runtime::images::Imported;
 use crate::runtime::supervisor::RuntimeLiveness;
 use crate::settings::Settings;
@@ -259,6 +260,12 @@ impl Kubelet {
         self.parts.informers.lister_with(None, itself)
     }
 
+    /// Watches the Pods of this node.
+    fn pod_lister(&self) -> Lister<Pod> {
+        let on_node = ListParams::fields(format!("spec.nodeName={}", self.settings.node_name));
+        self.parts.informers.lister_with(None, on_node)
+    }
+
     fn node_loop(&self, context: &Context, network: watch::Sender<Result<(), String>>) -> NodeLoop {
         let channel = &self.parts.channel;
         NodeLoop {
@@ -342,6 +349,11 @@ impl Kubelet {
                 images: Images::new(self.parts.channel.clone()),
                 puller: puller.clone(),
             },
+            retained: RetainedContainers::new(
+                &dirs.root,
+                self.pod_lister(),
+                Arc::clone(&self.views),
+            ),
             puller,
             channel: self.parts.channel.clone(),
             handlers: Handlers::new(runtime.clone())?,
@@ -365,10 +377,7 @@ impl Kubelet {
     }
 
     async fn run_pods(&mut self, context: Arc<Context>, shutdown: Shutdown) {
-        let name = &self.settings.node_name;
-        let informers = &self.parts.informers;
-        let on_node = ListParams::fields(format!("spec.nodeName={name}"));
-        let pods = informers.lister_with::<Pod>(None, on_node);
+        let pods = self.pod_lister();
         let node = self.node_lister();
         let notes: Arc<ManagerInbox> = Arc::default();
         Manager::listen(&pods, &notes);
@@ -426,6 +435,8 @@ impl Kubelet {
         );
         task::spawn("log-rotation", rotation);
         task::spawn("image-gc", self.puller().collect_garbage(shutdown.clone()));
+        let retention = retained::collect::run(Arc::clone(context), shutdown.clone());
+        task::spawn("retained-containers", retention);
         let limits = crate::storage_limits::StorageLimitMonitor {
             views: Arc::clone(&self.views),
             context: Arc::clone(context),

@@ -22,7 +22,7 @@
 //! - a volume type: a variant of [`volumes::VolumeSetup`] and a branch in `volumes/resolve.rs`
 //! - CSI drivers, DRA drivers and device plugins: `plugins/`
 //! - container configuration: `config/` and `start.rs`
-//! - what `sampan compose` requests by annotation: `docker/`
+//! - what `sampan compose` requests by annotation: `docker/`; the files and logs that its services keep: `retained/`
 //!
 //! [`runtime`] supervises containerd, [`cgroup`] and [`machine`] deal with the kernel, and
 //! [`server`] listens on port 10250 and accesses pods only through [`lookup`].
@@ -68,6 +68,7 @@ pub mod probes;
 pub mod qos;
 pub mod relist;
 pub mod resolv;
+pub mod retained;
 pub mod runtime;
 pub mod server;
 pub mod settings;

@@ -80,6 +80,10 @@ impl PodViews {
         self.changed.send_replace(());
     }
 
+    pub fn get(&self, uid: &str) -> Option<PodView> {
+        self.read().get(uid).cloned()
+    }
+
     /// Waits until the Pod has released its memory, processes and volumes.
     pub async fn released(&self, uid: &str) {
         let is_released = |(): &()| self.read().get(uid).is_none_or(|view| view.is_released);

@@ -20,6 +20,7 @@ use crate::images::LocalImage;
 use crate::mounts::image::DeclaredVolumes;
 use crate::objects::PodObjects;
 use crate::pod::{self, ContainerKind};
+use crate::retained::{self, NextRun};
 use crate::runtime::binaries::CRUN;
 use crate::runtime::features::{self, Feature, FeatureError};
 use crate::runtime::shims;
@@ -148,6 +149,10 @@ impl StartSequence {
         } else {
             RunKind::Restart
         };
+        // Before the snapshot of an update, which needs the SQLite logs that the previous Pod hands back.
+        let next_run = Box::pin(retained::claim(self, container, &image.id, restart_count)).await;
+        let next_run =
+            next_run.map_err(|error| self.failed(container, create_failure(error.to_string())))?;
         // Before the configuration, which may fill a volume from the image.
         Box::pin(updates::report(
             &self.context,
@@ -177,7 +182,7 @@ impl StartSequence {
             self.resize_pod_cgroup().await;
         }
         self.stop_predecessors(container).await?;
-        let launch = Box::pin(self.launch(container, &config, sandbox));
+        let launch = Box::pin(self.launch(container, &config, sandbox, next_run.as_ref()));
         let id = self.context.start_limit.run(launch).await?;
         self.note(container, false, "Started", "Container started".to_owned());
         report(StartProgress::Running(Box::new(StartedRun {
@@ -205,12 +210,24 @@ impl StartSequence {
         container: &Container,
         config: &ContainerConfig,
         sandbox: &PodSandboxConfig,
+        next_run: Option<&NextRun>,
     ) -> Result<String, ContainerStartError> {
         const MAX_ATTEMPTS: u32 = 5;
         let runtime = &self.context.runtime;
         let mut attempts = 0;
         loop {
             let id = self.create(container, config.clone(), sandbox).await?;
+            if let Some(next_run) = next_run
+                && let Err(error) = Box::pin(next_run.attach(self, container, &id)).await
+            {
+                // If this fails too, the planner replaces the run that never started.
+                drop(
+                    runtime
+                        .remove_container(RemoveContainerRequest { container_id: id })
+                        .await,
+                );
+                return Err(self.failed(container, create_failure(error.to_string())));
+            }
             self.note(container, false, "Created", "Container created".to_owned());
             let request = StartContainerRequest {
                 container_id: id.clone(),
@@ -263,11 +280,7 @@ impl StartSequence {
         };
         match self.context.runtime.create_container(request).await {
             Ok(reply) => Ok(reply.container_id),
-            Err(error) => {
-                let reason = "CreateContainerError".to_owned();
-                let message = text::message(&error);
-                Err(self.failed(container, ContainerStartError { reason, message }))
-            }
+            Err(error) => Err(self.failed(container, create_failure(text::message(&error)))),
         }
     }
 
@@ -567,6 +580,13 @@ impl StartSequence {
 fn run_failure(message: String) -> ContainerStartError {
     ContainerStartError {
         reason: "RunContainerError".to_owned(),
+        message,
+    }
+}
+
+fn create_failure(message: String) -> ContainerStartError {
+    ContainerStartError {
+        reason: "CreateContainerError".to_owned(),
         message,
     }
 }

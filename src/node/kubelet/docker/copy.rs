@@ -23,20 +23,20 @@ const MAX_XATTR_BYTES: usize = 64 << 10;
 const COPIED_XATTRS: [&[u8]; 3] = [b"user.", b"security.capability", b"system.posix_acl_"];
 
 /// Opens a handle on a file of any type below `directory`; for a symlink, on the link itself.
-pub(super) fn open_below(directory: &File, path: impl AsRef<Path>) -> io::Result<File> {
+pub(crate) fn open_below(directory: &File, path: impl AsRef<Path>) -> io::Result<File> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     Ok(rustix::fs::openat2(directory, path.as_ref(), flags, Mode::empty(), resolve)?.into())
 }
 
 /// Creates a directory that only its owner may enter, and opens it.
-pub(super) fn create_directory(parent: &File, name: impl AsRef<Path>) -> io::Result<File> {
+pub(crate) fn create_directory(parent: &File, name: impl AsRef<Path>) -> io::Result<File> {
     rustix::fs::mkdirat(parent, name.as_ref(), Mode::RWXU)?;
     open_below(parent, name)
 }
 
 /// Copies the content and attributes of one directory to another, without devices and sockets.
-pub(super) fn copy_tree(source: &File, target: &File) -> io::Result<()> {
+pub(crate) fn copy_tree(source: &File, target: &File) -> io::Result<()> {
     let mut copy = TreeCopy {
         root: target,
         hard_links: HashMap::new(),
@@ -101,7 +101,7 @@ impl TreeCopy<'_> {
 }
 
 /// Copies the owner, extended attributes, mode and times.
-pub(super) fn copy_attributes(source: &File, target: &File) -> io::Result<()> {
+pub(crate) fn copy_attributes(source: &File, target: &File) -> io::Result<()> {
     let metadata = source.metadata()?;
     let target = fd_path(target);
     // First, since it clears set-user-ID bits and capabilities.

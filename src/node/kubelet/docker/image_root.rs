@@ -19,11 +19,11 @@ use crate::volumes::{self, mount};
 const MAX_LOOKUP_RETRIES: u32 = 32;
 
 /// The root directory of an image.
-pub(super) struct ImageRoot(pub(super) File);
+pub(crate) struct ImageRoot(pub(crate) File);
 
 impl ImageRoot {
     /// Looks up a path as the container would, so no symlink leads out of the image.
-    pub(super) fn find(&self, path: &str) -> io::Result<Option<File>> {
+    pub(crate) fn find(&self, path: &str) -> io::Result<Option<File>> {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let mut retries = 0;
@@ -50,7 +50,7 @@ impl ImageRoot {
 /// Mounts the image for the time of the blocking `work`.
 ///
 /// It is mounted like an image volume, so what an interruption leaves behind is released with the Pod.
-pub(super) async fn with_mounted<T: Send + 'static>(
+pub(crate) async fn with_mounted<T: Send + 'static>(
     start: &StartSequence,
     container: &str,
     image_id: &str,

@@ -5,18 +5,21 @@
 
 pub mod entry;
 pub mod reader;
+pub(super) mod retained;
 pub mod select;
 
 use super::query::Query;
 use super::route::RequestTarget;
 use super::{HandlerResult, HttpError, ServerState};
 use crate::pod;
+use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use jiff::{SignedDuration, Timestamp};
 use reader::LogSource;
-use sampan_net::stream_body;
+use sampan_net::{Body, stream_body};
 use sampan_util::task;
 use select::LogFilter;
+use std::io;
 use tokio::sync::mpsc;
 
 /// The options of a log request.
@@ -149,6 +152,10 @@ pub(super) async fn serve(
             drop(sender.send(Err(error)).await);
         }
     });
+    Ok(streamed(receiver))
+}
+
+fn streamed(receiver: mpsc::Receiver<io::Result<Bytes>>) -> Response<Body> {
     let pieces = futures_util::stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|piece| (piece, receiver))
     });
@@ -157,7 +164,7 @@ pub(super) async fn serve(
         header::CONTENT_TYPE,
         HeaderValue::from_static("text/plain; charset=utf-8"),
     );
-    Ok(response)
+    response
 }
 
 fn check_container(state: &ServerState, target: &RequestTarget) -> Result<(), HttpError> {

@@ -13,6 +13,7 @@ use crate::images::protocol::{
     BLOBS_PATH, INVENTORY_PATH, OFFER_PATH, STANDBY_PATH, TICKET_PATH, TICKETED_BLOBS_PATH,
     TICKETED_STATE_PATH,
 };
+use crate::retained::LOG_PATH;
 use axum::extract::{Path, Request, State};
 use axum::middleware::{self, Next};
 use axum::response::Response;
@@ -67,6 +68,7 @@ fn routes() -> Vec<Route<Arc<ServerContext>>> {
         ("/runningpods", NOTHING, get(running_pods)),
         ("/configz", NOTHING, get(configz)),
         ("/containerLogs", CONTAINER, get(container_logs)),
+        (LOG_PATH, CONTAINER, get(retained_logs)),
         ("/exec", CONTAINER, stream().get(exec).post(exec)),
         ("/attach", CONTAINER, stream().get(attach).post(attach)),
         (
@@ -225,6 +227,14 @@ async fn container_logs(
     query: Query,
 ) -> HandlerResult {
     logs::serve(&context.state, &target, &query).await
+}
+
+async fn retained_logs(
+    State(context): Shared,
+    Path(target): Path<RequestTarget>,
+    query: Query,
+) -> HandlerResult {
+    logs::retained::serve(&context.state, &target, &query).await
 }
 
 async fn exec(

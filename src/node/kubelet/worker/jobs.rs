@@ -9,6 +9,7 @@ use crate::events::container_reference;
 use crate::objects::PodObjects;
 use crate::pod;
 use crate::qos;
+use crate::retained;
 use crate::runtime::binaries::{CRUN, RUNC};
 use crate::runtime::features::{self, Feature};
 use crate::shim_groups::{ANNOTATION, Reservation};
@@ -476,6 +477,8 @@ impl JobContext {
         if let Some(links) = &self.context.log_links {
             links.remove(&self.pod, &name, &id);
         }
+        let log = config::container::log_path(&name, restart_count);
+        retained::save_logs(&self.context, self.dirs.logs.join(log)).await;
         crate::log_rotation::remove(&self.dirs.logs, &name, restart_count).await;
         JobResult::Removed(id, true)
     }
@@ -602,6 +605,11 @@ impl JobContext {
         let dirs = self.dirs.clone();
         let cgroups = self.context.cgroups.clone();
         let uid = pod::uid(&self.pod).to_owned();
+        if let Err(error) = Box::pin(retained::release(&self.context, &uid)).await {
+            self.warn("FailedKillPod", format!("error killing pod: {error}"));
+            pause(failures).await;
+            return JobResult::Released(false);
+        }
         let forgotten = match volumes::of_images(&dirs) {
             Ok(images) => self.context.image_volumes.forget(&uid, &images).await,
             Err(error) => Err(error.to_string()),
@@ -689,6 +697,7 @@ impl JobContext {
                 .await
                 .map_err(|e| text::grpc(&e))?;
         }
+        retained::save_logs(&self.context, self.dirs.logs.clone()).await;
         let (root, logs) = (self.dirs.root.clone(), self.dirs.logs.clone());
         let (pod, links) = (Arc::clone(&self.pod), self.context.log_links.clone());
         let removed = task::spawn_blocking(move || {

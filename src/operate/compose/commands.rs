@@ -32,6 +32,7 @@ mod originals;
 mod ports;
 mod ps;
 mod record;
+mod recreation;
 mod replicate;
 mod rollout;
 mod routes;

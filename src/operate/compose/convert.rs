@@ -139,13 +139,6 @@ fn warn_of_images(context: &Context) {
     if !unseen.is_empty() {
         context.warn(&[], format!("the images of {unseen} were not inspected: their VOLUME gets no claim, and their HEALTHCHECK no probe"));
     }
-    let is_new = context.cluster().is_none_or(|cluster| !cluster.has_project);
-    if is_new && context.services().any(|service| !service.read_only) {
-        context.warn(
-            &[],
-            "unlike under Docker, a container that restarts loses the files outside its volumes",
-        );
-    }
 }
 
 /// Refuses two objects of one name, which a service that is named like another's generated name would cause.

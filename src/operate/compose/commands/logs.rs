@@ -1,6 +1,6 @@
 //! `sampan compose logs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
 use std::time::Duration;
 
@@ -8,6 +8,10 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::BodyExt as _;
 use k8s_openapi::jiff::Timestamp;
+use sampan_api::Reason;
+use sampan_api::json::Json as _;
+use sampan_client::Error;
+use sampan_kubelet::retained::LOG_PATH;
 use sampan_types::app::workload_of;
 use sampan_volumes_backup_commands::AppContents;
 
@@ -106,17 +110,14 @@ impl Session {
     /// Prints to standard output, until that is closed at the latest.
     pub async fn logs(&self, project: Option<&Project>, options: &LogOptions) -> Result<()> {
         let rows = self.ps(project, &options.services).await?;
-        let has_none = |service: &&String| {
-            rows.iter()
-                .all(|row| row.service != **service || row.id.is_empty())
-        };
+        let has_none = |service: &&String| rows.iter().all(|row| row.service != **service);
         for service in options.services.iter().filter(has_none) {
             self.warn(&format!(
-                "service {service} has no container, and so no log: `stop` and `down` discard it"
+                "service {service} has no container, and so no log: `down` discards it"
             ));
         }
-        if rows.iter().all(|row| row.id.is_empty()) && options.services.is_empty() {
-            self.warn("the project has no container, and so no log: `stop` and `down` discard it");
+        if rows.is_empty() && options.services.is_empty() {
+            self.warn("the project has no container, and so no log: `down` discards it");
         }
         self.print_logs(&rows, Selection::Project(project), options)
             .await
@@ -188,16 +189,19 @@ impl Session {
         selection: Selection<'_>,
         options: &LogOptions,
     ) -> Result<()> {
-        if options.follow {
-            return self.follow_logs(rows, selection, options).await;
-        }
-
         let mut result = Ok(());
-        for row in rows.iter().filter(|row| !row.id.is_empty()) {
-            match self
-                .print_log(row, &mut LogCursor::new(row, rows, options), options)
-                .await
-            {
+        let mut stopped = BTreeSet::new();
+        for row in rows {
+            let has_run = !row.id.is_empty();
+            let mut printed = Ok(());
+            if has_run || stopped.insert(&row.container) {
+                printed = self.print_earlier_runs(row, rows, options).await;
+            }
+            if has_run && !options.follow {
+                let mut cursor = LogCursor::new(row, rows, options);
+                printed = self.print_log(row, &mut cursor, options).await.and(printed);
+            }
+            match printed {
                 Ok(()) => {}
                 Err(CommandError::Output(error)) => return unless_closed(error),
                 Err(error) => {
@@ -206,7 +210,53 @@ impl Session {
                 }
             }
         }
+        if options.follow {
+            return self.follow_logs(rows, selection, options).await;
+        }
         result
+    }
+
+    /// Prints what a Compose container logged before its latest run, or all of it if it has none now.
+    async fn print_earlier_runs(
+        &self,
+        row: &ContainerRow,
+        all: &[ContainerRow],
+        options: &LogOptions,
+    ) -> Result<()> {
+        if !row.is_of_project {
+            return Ok(());
+        }
+        let mut nodes = vec![row.node.clone()];
+        if row.node.is_empty() {
+            let ready = self.list("Node").await?.into_iter();
+            let ready = ready.filter(|node| node.holds("Ready").is_some());
+            nodes = ready.map(|node| node.name().to_owned()).collect();
+        }
+        for node in nodes {
+            let path = format!(
+                "/api/v1/nodes/{node}/proxy{LOG_PATH}/{}/{}/{}?stopped={}",
+                self.namespace,
+                row.name,
+                row.container,
+                row.id.is_empty()
+            );
+            let mut cursor = LogCursor::new(row, all, options);
+            let printed = self.print_path(path, row, &mut cursor, options).await;
+            let refusal = match &printed {
+                Err(CommandError::Log { cause, .. }) => cause.downcast_ref::<Error>(),
+                _ => None,
+            };
+            match refusal {
+                // Expires in 0.10: a node of 0.8 has no such log.
+                Some(error) if error.is_not_found() => {}
+                Some(Error::Api(status)) if status.is(Reason::Forbidden) => self.warn(&format!(
+                    "the log of {} may lack its earlier runs: {status}",
+                    row.service
+                )),
+                _ => printed?,
+            }
+        }
+        Ok(())
     }
 
     /// Prints the log of a Pod's first container from its start to its end, without prefixes.
@@ -282,10 +332,22 @@ impl Session {
         cursor: &mut LogCursor,
         options: &LogOptions,
     ) -> Result<()> {
-        let mut path = format!(
-            "/api/v1/namespaces/{}/pods/{}/log?container={}&timestamps=true&follow={}",
+        let path = format!(
+            "/api/v1/namespaces/{}/pods/{}/log?container={}&follow={}",
             self.namespace, row.name, row.container, options.follow
         );
+        self.print_path(path, row, cursor, options).await
+    }
+
+    /// Prints a log from the cursor on. `path` has a query.
+    async fn print_path(
+        &self,
+        mut path: String,
+        row: &ContainerRow,
+        cursor: &mut LogCursor,
+        options: &LogOptions,
+    ) -> Result<()> {
+        path.push_str("&timestamps=true");
         path.extend(
             cursor
                 .last

@@ -37,6 +37,9 @@ pub struct ContainerRow {
     /// The runtime's ID of its latest run; empty before the first.
     #[serde(skip)]
     pub(super) id: String,
+    /// Whether it is a service of a Compose project, whose node has the log of its earlier runs.
+    #[serde(skip)]
+    pub(super) is_of_project: bool,
 }
 
 /// The state of a container, in Docker's terms.
@@ -124,6 +127,7 @@ pub(super) fn rows(
                 ports: ports(container, balancers).join(", "),
                 container: name.to_owned(),
                 id: status.text("containerID").to_owned(),
+                is_of_project: !workload_of(pod).is_empty(),
             });
         }
     }

@@ -89,7 +89,9 @@ impl Session {
                         marker = Some(self.protect(update, present, options).await?);
                     }
                     let restarts = needs_restart(workload, &started, &observation, options);
-                    let applied = self.start(workload, changes, restarts, &observation).await;
+                    let applied = self
+                        .start(workload, changes, restarts, &observation, options)
+                        .await;
                     if let (Err(_), Some(marker)) = (&applied, &marker) {
                         self.abandon_update(marker, present).await;
                     }
@@ -160,6 +162,7 @@ impl Session {
         changes: &Changes,
         restarts: bool,
         observation: &Observation,
+        options: &UpOptions,
     ) -> Result<bool> {
         for object in workload
             .supporting
@@ -169,6 +172,9 @@ impl Session {
             self.apply(object, changes.get(&title(object)).copied())
                 .await?;
         }
+        let present = counterpart(&observation.controllers, &workload.object);
+        self.mark_recreation(workload, present, changes, options)
+            .await?;
 
         let mut change = changes.get(&title(&workload.object)).copied();
         if restarts && workload.kind == WorkloadKind::Job {

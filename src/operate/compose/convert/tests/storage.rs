@@ -105,15 +105,6 @@ fn an_unreadable_secret_is_not_empty() {
 }
 
 #[test]
-fn only_the_first_up_warns_of_files_outside_volumes() {
-    let mut case = Case::web("restart: always");
-    case.assert_warned("outside its volumes");
-    case.cluster().has_project = true;
-    let warnings = case.plan().warnings;
-    assert!(!format!("{warnings:?}").contains("outside its volumes"));
-}
-
-#[test]
 fn a_file_that_the_app_writes_is_a_volume_that_stays_at_home() {
     let mut case = Case::web("volumes: ['./app.db:/app.db', './motd:/motd:ro']")
         .file("/srv/app/app.db", "")

@@ -23,7 +23,7 @@ steps:
     run: compose up -d; get $NODE:8130; compose exec -T web touch /outside; compose restart web
     checks:
       - [get $NODE:8130; compose exec -T web cat /data/starts, web start start]
-      - [can compose exec -T web test -e /outside, "yes", {sampan: "no", row: "files outside volumes, after a restart"}]
+      - [can compose exec -T web test -e /outside, "yes"]
 
   - in: wiki
     run: compose stop web

@@ -406,11 +406,31 @@ pub(super) fn disk_full(reader: &Reader<'_>, node: &Value) -> Outcome {
         cause += &format!("; the largest paths: {files}");
     }
     let space = (capacity > 0).then(|| format!("{} of {} are free", size(free), size(capacity)));
-    let next = command!(Command::from(DISK_USAGE); "  # on node {}", name);
+    let mut next = command!(Command::from(DISK_USAGE); "  # on node {}", name);
+    let container_files = reader.event(node, &["LargeContainerFiles"]);
+    if let Some((namespace, service)) = container_files.and_then(service_with_files) {
+        cause += &format!(
+            "; service {service} of project {namespace} keeps large files outside its volumes, which no eviction frees"
+        );
+        next = command!(
+            "sampan compose -p {} down {}  # deletes those files",
+            namespace,
+            service
+        );
+    }
     let finding = Finding::new(Layer::Node, cause, next).keyed(check_key(name, DISK_CHECK));
     Ok(Some(
-        finding.condition(condition).all(space).event(eviction),
+        finding
+            .condition(condition)
+            .all(space)
+            .event(container_files)
+            .event(eviction),
     ))
+}
+
+/// The namespace and the name in a kubelet's event "Service NAMESPACE/NAME has …".
+fn service_with_files(event: &Value) -> Option<(&str, &str)> {
+    event.text("message").split(' ').nth(1)?.split_once('/')
 }
 
 fn pressure(reader: &Reader<'_>, node: &Value) -> Outcome {

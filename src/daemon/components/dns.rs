@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use sampan_client::{Client, Informers};
 use sampan_config::Settings;
 use sampan_dns::config::ClusterDns;
-use sampan_dns::docker::{ClientLookup, DockerClient};
+use sampan_dns::docker::{ClientLookup, DockerClient, OutsideNames, OwnServers, SocketOpener};
 use sampan_dns::forward::Upstreams;
 use sampan_types::keys;
 
@@ -176,12 +176,28 @@ fn docker_clients(node: &NodeHost) -> Option<ClientLookup> {
     }
     let network = node.network.get()?.clone();
     Some(ClientLookup(Arc::new(move |address| {
-        let (namespace, membership) = network.docker_pod(address)?;
+        let pod = network.docker_pod(address)?;
         Some(DockerClient {
             address,
-            namespace,
-            service: membership.service,
-            networks: membership.networks,
+            outside_names: outside_names(&pod),
+            namespace: pod.namespace,
+            service: pod.membership.service,
+            networks: pod.membership.networks,
         })
     })))
+}
+
+/// An enclosed Pod may name servers too: its NetworkPolicies decide which of them it reaches.
+fn outside_names(pod: &sampan_network::docker::DockerPod) -> OutsideNames {
+    if !pod.membership.nameservers.is_empty() {
+        let pod = pod.clone();
+        OutsideNames::Own(OwnServers {
+            addresses: pod.membership.nameservers.clone(),
+            open_socket: SocketOpener(Arc::new(move |family, kind| pod.open_socket(family, kind))),
+        })
+    } else if pod.is_enclosed {
+        OutsideNames::Denied
+    } else {
+        OutsideNames::Node
+    }
 }

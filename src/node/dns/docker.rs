@@ -2,6 +2,8 @@
 //!
 //! See `docs/decisions/0444-docker-names.md`.
 
+mod upstream;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -15,9 +17,11 @@ use sampan_client::ObjectKey;
 use sampan_client::nodes::annotation;
 use sampan_types::keys;
 
+pub(crate) use self::upstream::ClientForwarder;
+pub use self::upstream::{OutsideNames, OwnServers, SocketOpener};
 use crate::aliases::{hides_service, is_valid_alias};
 use crate::answer::{Answer, Reply, addresses};
-use crate::name::below;
+use crate::name::{address_label, below};
 use crate::records::{Records, ServiceKind};
 
 /// Every node holds the names of every Service, whoever wrote them. This is enough for 64 aliases on 7 networks.
@@ -31,6 +35,7 @@ pub struct DockerClient {
     /// The Service that has its own names.
     pub service: String,
     pub networks: Vec<String>,
+    pub outside_names: OutsideNames,
 }
 
 /// Finds the client that has an address. It must not block.
@@ -184,6 +189,26 @@ pub(crate) fn complete(query: &Query, client: &DockerClient, records: &Records) 
         }
         (reply.code == ResponseCode::NoError && reply.chase.is_none()).then_some(reply)
     })
+}
+
+/// Returns the name by which a Service says that it has a fixed address of a Compose file.
+pub fn fixed_address_name(address: IpAddr) -> String {
+    format!("{}.address.invalid", address_label(address))
+}
+
+/// Replaces each fixed address of a service on the client's networks with the address that the service has here.
+pub(crate) fn locate(servers: &[IpAddr], client: &DockerClient, records: &Records) -> Vec<IpAddr> {
+    let mut found = Vec::new();
+    for server in servers {
+        let services = records.docker.visible(&fixed_address_name(*server), client);
+        if services.is_empty() {
+            found.push(*server);
+        }
+        for service in services {
+            found.extend(addresses_of(service, client, records));
+        }
+    }
+    found
 }
 
 /// Returns the name as the program gave it, and the namespace of the search domain if it has one.

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use crate::message::DnsTransport;
 
 /// The timeout for one resolver.
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for all attempts: clients give up after five seconds, and should get the failure
 /// first.
 const DEADLINE: Duration = Duration::from_millis(4500);
@@ -30,7 +30,7 @@ const ROUNDS: usize = 2;
 const CONCURRENT: usize = 1000;
 /// The resolver file is checked for changes at most this often, when a query arrives.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Upstreams {
@@ -75,6 +75,11 @@ impl Forwarder {
             failed: Mutex::default(),
             permits: Semaphore::new(CONCURRENT),
         }
+    }
+
+    /// The addresses that would loop a query back to this server.
+    pub(crate) fn own_addresses(&self) -> &[IpAddr] {
+        &self.own
     }
 
     /// Forwards the query to the host's resolvers. The reply does not have the query's ID.
@@ -224,26 +229,36 @@ fn interface_index(name: &str) -> Option<u32> {
     rustix::net::netdevice::name_to_index(socket, name).ok()
 }
 
-async fn exchange(server: SocketAddr, query: &[u8], via: DnsTransport) -> std::io::Result<Vec<u8>> {
+pub(crate) fn with_random_id(query: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut query = query.to_vec();
     let id: [u8; 2] = rand::rng().random();
     match query.get_mut(..2) {
         Some(place) => place.copy_from_slice(&id),
         None => return Err(std::io::ErrorKind::InvalidInput.into()),
     }
-    match via {
-        DnsTransport::Udp => exchange_datagrams(server, &query).await,
-        DnsTransport::Tcp => exchange_on_stream(server, &query).await,
-    }
+    Ok(query)
 }
 
-async fn exchange_datagrams(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
+async fn exchange(server: SocketAddr, query: &[u8], via: DnsTransport) -> std::io::Result<Vec<u8>> {
+    let query = with_random_id(query)?;
     let any: IpAddr = if server.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    match via {
+        DnsTransport::Udp => {
+            exchange_datagrams(UdpSocket::bind((any, 0)).await?, server, &query).await
+        }
+        DnsTransport::Tcp => exchange_on_stream(TcpStream::connect(server).await?, &query).await,
+    }
+}
+
+pub(crate) async fn exchange_datagrams(
+    socket: UdpSocket,
+    server: SocketAddr,
+    query: &[u8],
+) -> std::io::Result<Vec<u8>> {
     socket.connect(server).await?;
     socket.send(query).await?;
     let mut buffer = vec![0; usize::from(u16::MAX)];
@@ -258,8 +273,10 @@ async fn exchange_datagrams(server: SocketAddr, query: &[u8]) -> std::io::Result
     }
 }
 
-async fn exchange_on_stream(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(server).await?;
+pub(crate) async fn exchange_on_stream(
+    mut stream: TcpStream,
+    query: &[u8],
+) -> std::io::Result<Vec<u8>> {
     write_framed(&mut stream, query).await?;
     let reply = read_framed(&mut stream).await?;
     if is_response_to(&reply, query) {

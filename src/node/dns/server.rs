@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::answer::{Answer, Reply, answer};
 use crate::cache::Cache;
 use crate::config::Config;
-use crate::docker::{self, ClientLookup, DockerClient};
+use crate::docker::{self, ClientForwarder, ClientLookup, DockerClient, OutsideNames, OwnServers};
 use crate::forward::{Error, Forwarder, read_framed, write_framed};
 use crate::message::{DnsTransport, Question};
 use crate::metrics::METRICS;
@@ -38,6 +38,7 @@ pub struct Server {
     /// The records are complete.
     is_synced: AtomicBool,
     forwarder: Forwarder,
+    client_forwarder: ClientForwarder,
     clients: Option<Vec<IpNet>>,
     docker_clients: Option<ClientLookup>,
     cache: Cache,
@@ -56,6 +57,7 @@ impl Server {
         Self {
             records,
             is_synced: AtomicBool::new(false),
+            client_forwarder: ClientForwarder::new(forwarder.own_addresses()),
             forwarder,
             clients,
             docker_clients,
@@ -131,10 +133,10 @@ impl Server {
                     METRICS.answered(DnsTransport::Udp, query, &reply, received.elapsed());
                     send(&socket, &reply, from).await;
                 }
-                Step::Forward(question) => {
+                Step::Forward(question, own) => {
                     let (server, socket, bytes) = (self.clone(), socket.clone(), query.to_vec());
                     task::spawn_contained("dns-query", async move {
-                        if let Some(reply) = server.handle_async(*question, &bytes).await {
+                        if let Some(reply) = server.handle_async(*question, own, &bytes).await {
                             METRICS.answered(DnsTransport::Udp, &bytes, &reply, received.elapsed());
                             send(&socket, &reply, from).await;
                         }
@@ -179,7 +181,7 @@ impl Server {
             let received = Instant::now();
             let reply = match self.handle_local(&bytes, DnsTransport::Tcp, client.as_ref()) {
                 Step::Done(reply) => reply,
-                Step::Forward(question) => self.handle_async(*question, &bytes).await,
+                Step::Forward(question, own) => self.handle_async(*question, own, &bytes).await,
             };
             let Some(reply) = reply else { return Ok(()) };
             METRICS.answered(DnsTransport::Tcp, &bytes, &reply, received.elapsed());
@@ -232,8 +234,8 @@ impl Server {
             Ok(question) => question,
             Err(reply) => return Step::Done(reply),
         };
-        let client = client.filter(|_| self.is_synced.load(Ordering::Acquire));
-        if let Some(client) = client
+        let known_client = client.filter(|_| self.is_synced.load(Ordering::Acquire));
+        if let Some(client) = known_client
             && let Some(reply) = docker::answer(&question.query, client, &self.records())
         {
             return Step::Done(question.reply(shuffled(reply)));
@@ -243,17 +245,32 @@ impl Server {
                 Step::Done(question.reply(shuffled(reply)))
             }
             Answer::Forward => {
-                if let Some(client) = client
+                if let Some(client) = known_client
                     && let Some(reply) = docker::complete(&question.query, client, &self.records())
                 {
                     return Step::Done(question.reply(shuffled(reply)));
                 }
-                match self.cached(&question) {
-                    Some(reply) => Step::Done(question.relay(reply)),
-                    None => Step::Forward(Box::new(question)),
-                }
+                self.handle_outside_name(question, client)
             }
-            Answer::Reply(_) => Step::Forward(Box::new(question)),
+            Answer::Reply(_) => Step::Forward(Box::new(question), None),
+        }
+    }
+
+    /// The cache has only what the node's resolvers said, so it is not for a client with other servers, or none.
+    fn handle_outside_name(&self, question: Question, client: Option<&DockerClient>) -> Step {
+        match client.map(|client| (client, &client.outside_names)) {
+            Some((_, OutsideNames::Denied)) => Step::Done(question.fail(ResponseCode::ServFail)),
+            Some((client, OutsideNames::Own(named))) => {
+                let own = OwnServers {
+                    addresses: docker::locate(&named.addresses, client, &self.records()),
+                    open_socket: named.open_socket.clone(),
+                };
+                Step::Forward(Box::new(question), Some(own))
+            }
+            None | Some((_, OutsideNames::Node)) => match self.cached(&question) {
+                Some(reply) => Step::Done(question.relay(reply)),
+                None => Step::Forward(Box::new(question), None),
+            },
         }
     }
 
@@ -263,7 +280,19 @@ impl Server {
     }
 
     /// Answers a query that needs an upstream or has a CNAME to follow.
-    async fn handle_async(&self, question: Question, bytes: &[u8]) -> Option<Vec<u8>> {
+    async fn handle_async(
+        &self,
+        question: Question,
+        own: Option<OwnServers>,
+        bytes: &[u8],
+    ) -> Option<Vec<u8>> {
+        if let Some(servers) = own {
+            let forwarded = self.client_forwarder.forward(&servers, bytes, question.via);
+            return match forwarded.await {
+                Ok(reply) => question.relay(reply),
+                Err(_) => question.fail(ResponseCode::ServFail),
+            };
+        }
         match self.look_up(&question.query) {
             Answer::Reply(reply) => {
                 let reply = self.chase(&question.query, reply, question.via).await;
@@ -349,7 +378,8 @@ impl Server {
 
 enum Step {
     Done(Option<Vec<u8>>),
-    Forward(Box<Question>),
+    /// With the client's own servers, if the query goes to those.
+    Forward(Box<Question>, Option<OwnServers>),
 }
 
 fn shuffled(mut reply: Reply) -> Reply {

@@ -309,6 +309,7 @@ async fn bare_server(upstream: SocketAddr) -> (Arc<Server>, Arc<RwLock<Records>>
             namespace: "shop".to_owned(),
             service: String::new(),
             networks: vec!["back".to_owned()],
+            outside_names: docker::OutsideNames::Node,
         })
     }));
     let server = Arc::new(Server::new(records.clone(), forwarder, None, Some(lookup)));

@@ -3,8 +3,12 @@
 //! Cluster DNS answers such a Pod by its networks. It learns them here, because the API has a Pod's address only after
 //! its containers have started. See `docs/decisions/0444-docker-names.md`.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use sampan_host::sysctl;
 use sampan_netlink::Namespace;
 use sampan_netlink::nft::build::{
@@ -26,6 +30,10 @@ use crate::rules::{chain, guard_loopback, loopback};
 /// The CNI capability with which the runtime passes a Pod's annotations.
 pub(crate) const ANNOTATIONS_CAPABILITY: &str = "io.kubernetes.cri.pod-annotations";
 
+/// On a Pod: the addresses of the servers that resolve its outside names, separated by commas.
+pub const DOCKER_DNS: &str = "docker.sampan.io/dns";
+const MAX_NAMESERVERS: usize = 8;
+
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const DNS_PORT: u16 = 53;
 const TABLE_NAME: &str = "sampan-resolver";
@@ -36,6 +44,29 @@ pub struct Membership {
     /// The Service that has the Pod's own names; empty if it has none.
     pub service: String,
     pub networks: Vec<String>,
+    /// The servers for outside names; empty for the node's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nameservers: Vec<IpAddr>,
+}
+
+/// A Pod of this node that is on Docker networks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DockerPod {
+    pub namespace: String,
+    pub membership: Membership,
+    /// Whether all its networks are internal.
+    pub is_enclosed: bool,
+    pub(crate) network_namespace: PathBuf,
+}
+
+impl DockerPod {
+    /// Opens a non-blocking socket in the Pod's network namespace. Blocking.
+    pub fn open_socket(&self, family: AddressFamily, kind: SocketType) -> io::Result<OwnedFd> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let opened = Namespace::open(&self.network_namespace)
+            .and_then(|namespace| namespace.run(|| socket_with(family, kind, flags, None)));
+        Ok(opened.map_err(io::Error::other)??)
+    }
 }
 
 impl Membership {
@@ -46,7 +77,10 @@ impl Membership {
         let service = annotations[keys::DOCKER_SERVICE]
             .as_str()
             .unwrap_or_default();
+        let servers = annotations[DOCKER_DNS].as_str().unwrap_or_default();
+        let servers = servers.split(',').flat_map(|text| text.trim().parse());
         Some(Self {
+            nameservers: servers.take(MAX_NAMESERVERS).collect(),
             service: service.to_owned(),
             networks: networks.map(|name| name.trim().to_owned()).collect(),
         })

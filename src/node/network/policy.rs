@@ -5,6 +5,7 @@
 //! to date. The CNI plugin replies only once the [`Enforcer`] has loaded the new Pod's rules, so no
 //! container runs without them.
 
+mod internal;
 #[cfg(test)]
 mod lab;
 mod model;
@@ -27,6 +28,7 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 pub use model::Direction;
 pub use verdict::{Destination, Isolation, LabelMap, Party};
 
+use self::internal::InternalNetworks;
 use crate::ipam::Allocation;
 
 pub const TABLE_NAME: &str = "sampan-policy";
@@ -83,6 +85,7 @@ struct Shared {
     admissions: Mutex<mpsc::Receiver<Admission>>,
     /// Why the kernel refused the last change.
     error: watch::Sender<Option<String>>,
+    internal_networks: parking_lot::RwLock<InternalNetworks>,
 }
 
 impl Default for Enforcer {
@@ -93,6 +96,7 @@ impl Default for Enforcer {
             admit,
             admissions: Mutex::new(admissions),
             error: watch::Sender::new(None),
+            internal_networks: parking_lot::RwLock::default(),
         }))
     }
 }
@@ -128,6 +132,11 @@ impl Enforcer {
             }
         }
         Ok(all)
+    }
+
+    /// Whether all of a Pod's Docker networks are internal.
+    pub(crate) fn encloses(&self, namespace: &str, networks: &[String]) -> bool {
+        self.0.internal_networks.read().enclose(namespace, networks)
     }
 
     pub(crate) fn set_allocations<'a>(&self, allocations: impl Iterator<Item = &'a Allocation>) {

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use crate::apply::{Links, RejectedRoute};
 use crate::attach::NodeLinkConfig;
 use crate::cni::{self, Server};
-use crate::docker::Membership;
+use crate::docker::DockerPod;
 use crate::forwarding::{Firewall, accept};
 use crate::ipam::{self, Ipam};
 use crate::overlay::resolver::Resolver;
@@ -147,8 +147,8 @@ impl Network {
         self.server.set_recorder(recorder);
     }
 
-    /// Returns the namespace and the Docker networks of the Pod that has this address, if it is on any.
-    pub fn docker_pod(&self, address: std::net::IpAddr) -> Option<(String, Membership)> {
+    /// Returns the Pod that has this address, if it is on a Docker network.
+    pub fn docker_pod(&self, address: std::net::IpAddr) -> Option<DockerPod> {
         self.server.docker_pod(address)
     }
 

@@ -109,8 +109,9 @@ fn a_pod_on_docker_networks_is_known_and_has_dockers_resolver() {
 
     let lab = lab.restarted();
     let server = lab.server.as_ref().unwrap();
-    let (namespace, membership) = server.docker_pod(seen.parse().unwrap()).unwrap();
-    assert_eq!([namespace, membership.service], ["default", "web"]);
+    let pod = server.docker_pod(seen.parse().unwrap()).unwrap();
+    let membership = pod.membership;
+    assert_eq!([pod.namespace, membership.service], ["default", "web"]);
     assert_eq!(membership.networks, ["a", "b"]);
     assert_eq!(server.docker_pod(plain_address), None);
     lab.call("DEL", &front, json!({}));

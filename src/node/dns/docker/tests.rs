@@ -59,6 +59,7 @@ fn ask(records: &Records, client: &str, name: &str) -> String {
         namespace: words.next().unwrap(),
         service: words.next().unwrap(),
         networks: words.collect(),
+        outside_names: OutsideNames::Node,
     };
     let name = Name::from_ascii(format!("{name}.")).unwrap();
     match answer(&Query::query(name, RecordType::A), &client, records) {
@@ -166,6 +167,7 @@ fn a_name_of_the_cluster_needs_no_search_domain() {
         namespace: "edge".into(),
         service: "front".into(),
         networks: vec!["proxy".into()],
+        outside_names: OutsideNames::Node,
     };
     for (name, kind, expected) in [
         ("app.other.", RecordType::A, Some("10.43.0.5")),
@@ -181,5 +183,30 @@ fn a_name_of_the_cluster_needs_no_search_domain() {
             String::from_iter(reply.answers.iter().map(|record| record.data.to_string()))
         });
         assert_eq!(found.as_deref(), expected, "{name} {kind}");
+    }
+}
+
+#[test]
+fn a_fixed_address_leads_to_its_service_only_on_its_network() {
+    let mut records = records();
+    let [fixed, outside, cluster_ip] =
+        ["172.20.0.53", "192.0.2.1", "10.43.0.53"].map(|text| text.parse::<IpAddr>().unwrap());
+    let names = format!("proxy/{}", fixed_address_name(fixed));
+    let service = json!({
+        "metadata": {"namespace": "wiki", "name": "filter", "annotations": {DOCKER_NAMES: names}},
+        "spec": {"clusterIP": cluster_ip},
+    });
+    records.set_service(&from_value(service).unwrap());
+
+    for (network, expected) in [("proxy", cluster_ip), ("back", fixed)] {
+        let client = DockerClient {
+            address: [10, 42, 0, 9].into(),
+            namespace: "edge".into(),
+            service: "front".into(),
+            networks: vec![network.into()],
+            outside_names: OutsideNames::Node,
+        };
+        let found = locate(&[fixed, outside], &client, &records);
+        assert_eq!(found, [expected, outside]);
     }
 }

@@ -22,7 +22,7 @@ use tokio::net::{UnixListener, UnixStream};
 use super::protocol::{AddResult, CniError, Reply, Request, VERSIONS, code, versions};
 use super::socket::with_short_path;
 use crate::attach::{self, NodeLinkConfig};
-use crate::docker::Membership;
+use crate::docker::{DockerPod, Membership};
 use crate::ipam::{Allocation, Attachment, FormerAddresses, Ipam, PortMapping};
 use crate::plan::NodePlan;
 use crate::policy::Enforcer;
@@ -47,8 +47,8 @@ struct Inner {
     families: Vec<Family>,
     /// `None` if NetworkPolicies are not enforced.
     policy: Option<Enforcer>,
-    /// The namespace and the networks of each Pod on Docker networks. DNS reads it, and must not wait for `state`.
-    docker_pods: Mutex<HashMap<IpAddr, (String, Membership)>>,
+    /// The Pods on Docker networks. DNS reads it, and must not wait for `state`.
+    docker_pods: Mutex<HashMap<IpAddr, DockerPod>>,
     recorder: Mutex<Option<Recorder>>,
     state: Mutex<State>,
 }
@@ -98,8 +98,12 @@ impl Server {
         *self.0.recorder.lock() = Some(recorder);
     }
 
-    pub(crate) fn docker_pod(&self, address: IpAddr) -> Option<(String, Membership)> {
-        self.0.docker_pods.lock().get(&address).cloned()
+    pub(crate) fn docker_pod(&self, address: IpAddr) -> Option<DockerPod> {
+        let mut pod = self.0.docker_pods.lock().get(&address).cloned()?;
+        if let Some(policy) = &self.0.policy {
+            pod.is_enclosed = policy.encloses(&pod.namespace, &pod.membership.networks);
+        }
+        Some(pod)
     }
 
     /// Applies a new node plan; pods can be attached from now on.
@@ -271,8 +275,14 @@ impl Server {
                 continue;
             };
             let (namespace, _) = allocation.pod.split_once('/').unwrap_or_default();
+            let pod = DockerPod {
+                namespace: namespace.to_owned(),
+                membership: membership.clone(),
+                is_enclosed: false,
+                network_namespace: allocation.namespace.clone(),
+            };
             for address in &allocation.addresses {
-                docker_pods.insert(*address, (namespace.to_owned(), membership.clone()));
+                docker_pods.insert(*address, pod.clone());
             }
         }
         *self.0.docker_pods.lock() = docker_pods;

@@ -60,7 +60,10 @@ impl Enforcer {
         shutdown: &Shutdown,
     ) -> Result<(), Error> {
         let model = Shared::default();
-        follow::<NetworkPolicy>(informers, &model, |model, key, policy| {
+        let enforcer = self.clone();
+        follow::<NetworkPolicy>(informers, &model, move |model, key, policy| {
+            let mut internal_networks = enforcer.0.internal_networks.write();
+            internal_networks.update(key.clone(), policy);
             store(&mut model.policies, key, policy.map(Policy::of))
         });
         let mut tables = Tables::open(TABLE_NAME, journal)?;
@@ -251,7 +254,7 @@ fn follow_peers(informers: &Informers, model: &Shared) {
 fn follow<K: Resource>(
     informers: &Informers,
     model: &Shared,
-    update: fn(&mut Model, ObjectKey, Option<&K>) -> bool,
+    update: impl Fn(&mut Model, ObjectKey, Option<&K>) -> bool + Send + Sync + 'static,
 ) {
     let model = Arc::clone(model);
     informers.lister::<K>().on_change(move |change| {

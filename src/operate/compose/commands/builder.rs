@@ -1,5 +1,7 @@
 //! Runs this machine's own Docker, Podman or Buildah. Blocking.
 
+mod short_names;
+
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
@@ -8,6 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_api::json::Json as _;
 use serde_json::Value;
 
+use self::short_names::SearchConfig;
 use super::docker::api;
 use crate::model::{Build, StringMap};
 
@@ -18,6 +21,12 @@ pub enum BuildError {
         "building needs Docker with its daemon running, Podman or Buildah on this machine: install one, as with `sudo apt install buildah`"
     )]
     NoBuilder,
+    #[error(
+        "the build of {service} needs the image of {base}, which is no enabled service with an image"
+    )]
+    NoBase { service: String, base: String },
+    #[error("the build of {0} needs its own image, through `additional_contexts`")]
+    Cycle(String),
     #[error("cannot run {0}")]
     Start(&'static str, #[source] io::Error),
     #[error("{program} could not build {image} ({status})")]
@@ -149,6 +158,10 @@ impl Builder {
         let run = || {
             let mut command = self.command(&["build"]);
             command.args(self.build_arguments(name, build));
+            let _search_config = match self {
+                Self::Docker(_) => None,
+                Self::Podman | Self::Buildah => SearchConfig::give_to(&mut command)?,
+            };
             let mut child = command.stdin(Stdio::piped()).stdout(io::stderr()).spawn()?;
             if let Some((mut input, text)) =
                 child.stdin.take().zip(build.dockerfile_inline.as_ref())
@@ -188,7 +201,17 @@ impl Builder {
             } else {
                 Path::new("")
             };
-            arguments.push(format!("--file={}", base.join(file).display()));
+            // Docker also takes the default name in lower case.
+            let mut path = base.join(file);
+            let lower_case = path.with_file_name("dockerfile");
+            if context.is_absolute()
+                && path.ends_with("Dockerfile")
+                && !path.exists()
+                && lower_case.is_file()
+            {
+                path = lower_case;
+            }
+            arguments.push(format!("--file={}", path.display()));
         }
 
         for (flag, values) in [

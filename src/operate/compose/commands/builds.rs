@@ -99,6 +99,64 @@ fn selected_builds(project: &Project, options: BuildOptions) -> Vec<(String, Bui
     images.filter_map(with_options).collect()
 }
 
+/// Returns the selected builds and those that they start from, each after these. A `service:` context becomes its image.
+fn ordered_builds(
+    project: &Project,
+    options: BuildOptions,
+) -> Result<Vec<(String, Build)>, BuildError> {
+    let mut ordered = Vec::new();
+    for (name, build) in selected_builds(project, options) {
+        add_build(project, name, build, &mut Vec::new(), &mut ordered)?;
+    }
+    Ok(ordered)
+}
+
+/// `waiting` are the images whose builds need this one.
+fn add_build(
+    project: &Project,
+    name: String,
+    mut build: Build,
+    waiting: &mut Vec<String>,
+    ordered: &mut Vec<(String, Build)>,
+) -> Result<(), BuildError> {
+    if ordered.iter().any(|(known, _)| *known == name) {
+        return Ok(());
+    }
+    if waiting.contains(&name) {
+        return Err(BuildError::Cycle(name));
+    }
+
+    waiting.push(name.clone());
+    for context in build.additional_contexts.values_mut() {
+        let Some(key) = context.strip_prefix("service:") else {
+            continue;
+        };
+        let base = project
+            .services
+            .get(key)
+            .ok_or_else(|| BuildError::NoBase {
+                service: name.clone(),
+                base: key.to_owned(),
+            })?;
+        let image = image_name(&project.name, key, base);
+        if let Some(mut first) = base.build.clone() {
+            first.no_cache |= build.no_cache;
+            first.pull |= build.pull;
+            add_build(project, image.clone(), first, waiting, ordered)?;
+        }
+        *context = format!("docker-image://{image}");
+    }
+    waiting.pop();
+
+    // A pull would look for the local base in a registry, where a stranger may have that name.
+    build.pull &= !ordered.iter().any(|(base, _)| {
+        let mut contexts = build.additional_contexts.values();
+        contexts.any(|context| context.strip_prefix("docker-image://") == Some(base))
+    });
+    ordered.push((name, build));
+    Ok(())
+}
+
 /// Gives the selected services with `build` the images that this run will build.
 pub(super) fn with_planned_builds(project: &Project) -> Project {
     let builds = BTreeMap::from_iter(selected_builds(project, BuildOptions::default()));
@@ -166,7 +224,8 @@ impl Session {
         survey: &Survey,
         options: &UpOptions,
     ) -> Result<BTreeMap<String, ImageFacts>> {
-        let builds = options.build.map(|flags| selected_builds(project, flags));
+        let builds = options.build.map(|flags| ordered_builds(project, flags));
+        let builds = builds.transpose()?;
         let mut images = BTreeMap::new();
         let Some(builds) = builds.filter(|builds| !builds.is_empty()) else {
             return Ok(images);
@@ -180,9 +239,11 @@ impl Session {
             return Ok(images);
         }
 
-        for (name, image) in
-            tokio::task::spawn_blocking(move || builder.build_all(&builds)).await??
-        {
+        let mut built = tokio::task::spawn_blocking(move || builder.build_all(&builds)).await??;
+        // A base that is not selected stays with the builder.
+        let selected = selected_images(project);
+        built.retain(|(name, _)| selected.contains_key(name));
+        for (name, image) in built {
             let facts = self.take_build(survey, &name, &image).await?;
             images.insert(name, facts);
         }
@@ -411,5 +472,26 @@ mod tests {
                 "{deployed:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_service_that_is_a_context_is_built_first() {
+        let builds = |base: &str| {
+            let app = "{build: {pull: true, additional_contexts: {from: 'service:base'}}}";
+            let text = format!("services: {{app: {app}, base: {base}}}");
+            let loaded = crate::load::from_text(&text, &[]).expect("a valid project");
+            ordered_builds(&loaded.project, BuildOptions::default())
+        };
+
+        let ordered = builds("{build: .}").expect("no cycle");
+        let [(first, base), (second, app)] = &ordered[..] else {
+            panic!("{ordered:?}");
+        };
+        assert_eq!([first, second], ["app-base", "app-app"]);
+        assert_eq!(app.additional_contexts["from"], "docker-image://app-base");
+        assert!(base.pull && !app.pull);
+
+        let cycle = builds("{build: {additional_contexts: {from: 'service:app'}}}");
+        assert!(matches!(cycle, Err(BuildError::Cycle(_))));
     }
 }

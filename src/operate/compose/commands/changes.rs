@@ -1,5 +1,7 @@
 //! Compares a plan with the cluster: what to write, and what to remove.
 
+mod reruns;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_api::Reason;
@@ -93,6 +95,13 @@ impl Session {
             }
         }
         refuse(&refusals)?;
+
+        for workload in plan.workloads.iter().filter(|_| survey.is_at_home()) {
+            let present = counterpart(live, &workload.object);
+            if present.is_some_and(|job| reruns::is_outdated(workload, job, plan)) {
+                changes.insert(title(&workload.object), Change::Replace);
+            }
+        }
         Ok(changes)
     }
 

@@ -1,6 +1,8 @@
 //! `sampan compose run`: a copy of a service, as a Pod that lasts for one command.
 //!
-//! A shell in the image holds the command back until kubectl has attached. Without one, the output comes from the log.
+//! A shell in the image holds the command back until kubectl has attached. Without one, the command is an exec.
+
+mod bare;
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -48,6 +50,7 @@ impl Session {
         let is_shell_safe = variables
             .flat_map(|name| name.chars())
             .all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+        let service = &project.services[&name];
         let up = UpOptions {
             one_off: Some(name),
             ..options.up.clone()
@@ -75,12 +78,25 @@ impl Session {
             held = self.launch(&pod).await?.is_none().then_some(pod);
         }
         let is_held = held.is_some();
+        let image = workload.containers.first();
+        let image = image.and_then(|container| container.image_command.as_ref());
+        if !is_held
+            && let Some(words) = bare::words(service, image)
+            && let Some(pod) = self.launch_idle(&workload).await?
+        {
+            let namespace = self.namespace.clone();
+            let exec = move || bare::exec(kubectl, &pod, &namespace, has_terminal, &words);
+            let code = tokio::task::spawn_blocking(exec).await?;
+            self.end_run().await;
+            return code.map_err(CommandError::Kubectl);
+        }
+
         let pod = held.unwrap_or_else(|| pod(&workload, &format!("{name}-plain")));
         if !is_held {
             if let Some(failure) = self.launch(&pod).await? {
                 return Err(CommandError::OneOff(format!("cannot start: {failure}")));
             }
-            self.warn("without a shell, the command has no terminal, and its output is the lines of its log, with standard error");
+            self.warn("the command has no terminal, and its output is the lines of its log, with standard error");
             has_terminal = false;
         }
 

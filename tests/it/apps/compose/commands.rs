@@ -126,10 +126,13 @@ fn run_passes_bytes_and_needs_no_shell(project: &Project) {
         "bare.yaml",
         &json!({"services": {"bare": bare}}).to_string(),
     );
-    project.write("in", "typed\n");
-    let said = project
-        .sampan("compose -f compose.yaml -f bare.yaml run --no-docker-check bare /busybox cat <in");
-    assert_has(&said, &["without a shell", "typed\n"]);
+    let run = "compose -f compose.yaml -f bare.yaml run --no-docker-check bare /busybox";
+    let line = format!("{run} cat - /missing <in 2>errors >out");
+    let ended = output(&mut project.command(&line));
+    let errors = project.read("errors");
+    assert!(fs::read(project.path("out")).unwrap() == bytes, "{errors}");
+    assert_has(&errors, &["/missing"]);
+    assert_eq!(ended.status.code(), Some(1));
 }
 
 fn stop_and_start_apply_no_change(project: &Project) {

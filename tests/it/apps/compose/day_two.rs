@@ -98,7 +98,7 @@ fn dockers_habits_work_or_are_explained(host: &Host) {
     );
     let logs = host.run("", "sampan compose -p journal logs");
     assert!(
-        logs.contains("no log") && !logs.contains("compose.yaml"),
+        !logs.contains("no log") && !logs.contains("compose.yaml"),
         "{logs}"
     );
     assert_has(

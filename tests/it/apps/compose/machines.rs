@@ -8,7 +8,7 @@ use crate::support::netns::{self, Namespace};
 use crate::support::power::{PoweredMachine, Unsynced};
 use crate::support::{Scratch, eventually};
 
-const PROJECT: &str = "/var/lib/apps/wiki";
+pub(super) const PROJECT: &str = "/var/lib/apps/wiki";
 /// Each file's name, owner, mode and content, without Sampan's own directory.
 const LIST_FILES: &str =
     "find . -name .sampan-backup -prune -o ! -name large -printf '%p %U:%G %m %l\\n' | sort
@@ -42,7 +42,7 @@ fn a_project_comes_back_on_a_new_machine_and_moves_to_another() {
     the_project_returns_from_a_dead_machine(server);
 }
 
-fn boot<'lan>(
+pub(super) fn boot<'lan>(
     name: &str,
     switch: &'lan Namespace,
     host: u8,
@@ -57,7 +57,7 @@ fn boot<'lan>(
     machine
 }
 
-fn install(machine: &PoweredMachine, nas: &Scratch, options: &str) {
+pub(super) fn install(machine: &PoweredMachine, nas: &Scratch, options: &str) {
     let (nas, data) = (nas.path().display(), &machine.data_dir);
     machine.shell(&format!(
         "install -Dt {data}/agent/images {nas}/web.tar; {nas}/sampan install {options} --data-dir={data}"
@@ -65,7 +65,7 @@ fn install(machine: &PoweredMachine, nas: &Scratch, options: &str) {
 }
 
 /// Runs a script in the project's directory if that exists, with both output streams in one.
-fn try_run(machine: &PoweredMachine, script: &str) -> Result<String, String> {
+pub(super) fn try_run(machine: &PoweredMachine, script: &str) -> Result<String, String> {
     let result = machine.try_shell(&format!(
         "exec 2>&1; cd {PROJECT} 2>/dev/null || cd /; export NAS=$(cat /etc/nas) DOCKER_HOST=unix:///no-docker.sock\n{script}"
     ));
@@ -77,7 +77,7 @@ fn try_run(machine: &PoweredMachine, script: &str) -> Result<String, String> {
     result
 }
 
-fn run(machine: &PoweredMachine, script: &str) -> String {
+pub(super) fn run(machine: &PoweredMachine, script: &str) -> String {
     try_run(machine, script).unwrap()
 }
 

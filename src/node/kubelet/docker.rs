@@ -4,12 +4,12 @@
 //! See `docs/decisions/0442-docker-annotations.md`.
 
 pub mod charged_copy;
-mod copy;
+pub(crate) mod copy;
 pub(crate) mod create;
 pub mod disks;
 mod fill;
 mod identity;
-mod image_root;
+pub(crate) mod image_root;
 pub mod interruption;
 pub mod limits;
 pub mod stop_signal;
@@ -169,7 +169,7 @@ fn entries<'a>(pod: &'a Pod, annotation: &str) -> impl Iterator<Item = &'a str> 
 }
 
 /// A path that leads to an open file, whatever happens to its name.
-fn fd_path(file: &File) -> PathBuf {
+pub(crate) fn fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 

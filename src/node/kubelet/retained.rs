@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use crate::config::container::log_path;
 use crate::context::Context;
-use crate::docker::charged_copy::shared::{ImageRoot, with_mounted};
+use crate::docker::image_root::{ImageRoot, with_mounted};
 use crate::manager::PodViews;
 use crate::pod::{self, ContainerKind};
 use crate::runtime::info;

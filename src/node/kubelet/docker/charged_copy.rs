@@ -77,15 +77,3 @@ fn join_and_copy(arguments: &[OsString]) -> io::Result<()> {
     let target = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     copy_tree(&source, &target)
 }
-
-/// What [`crate::retained`] shares with the filling of volumes.
-pub(crate) mod shared {
-    pub(crate) use crate::docker::copy::{
-        copy_attributes, copy_tree, create_directory, open_below,
-    };
-    pub(crate) use crate::docker::image_root::{ImageRoot, with_mounted};
-
-    pub(crate) fn fd_path(file: &std::fs::File) -> std::path::PathBuf {
-        crate::docker::fd_path(file)
-    }
-}

@@ -12,7 +12,7 @@ use sampan_util::disk;
 
 use super::Error;
 use super::store::FILES;
-use crate::docker::charged_copy::shared::copy_tree;
+use crate::docker::copy::copy_tree;
 
 /// overlayfs needs its work directory on the same mount as the files.
 const WORK: &str = "work";

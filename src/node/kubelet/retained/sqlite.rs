@@ -17,10 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::store::{RetainedContainer, Store};
-use crate::docker::charged_copy::shared::{
-    ImageRoot, copy_attributes, create_directory, fd_path, open_below,
-};
-use crate::docker::disks;
+use crate::docker::copy::{copy_attributes, create_directory, open_below};
+use crate::docker::image_root::ImageRoot;
+use crate::docker::{disks, fd_path};
 use crate::volumes::MountedVolumes;
 
 const WAL: &str = "-wal";

@@ -81,7 +81,7 @@ pub(super) fn by_compose(house: &mut House) {
     let installation = Installation {
         namespace: "journal",
         database: "statefulset/db",
-        apply: format!("sampan compose -f journal.yaml up --no-docker-check --node={node}"),
+        apply: format!("sampan compose -f journal.yaml up --fresh --no-docker-check --node={node}"),
         undo: "sampan compose -p journal undo --yes",
     };
     installation.run(house);
@@ -150,7 +150,7 @@ pub(super) fn beside_another_project(house: &mut House) {
         compose(
             project,
             version,
-            &format!("up --no-docker-check --node={}", node.name),
+            &format!("up --fresh --no-docker-check --node={}", node.name),
         )
         .unwrap();
     };

@@ -118,8 +118,8 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
     KubeletArgument {
         name: "eviction-hard",
         value: "SIGNAL<QUANTITY,…",
-        default: Some("nodefs.available<5%,imagefs.available<5%"),
-        meaning: "Evict Pods at once below these thresholds; replaces all defaults",
+        default: None,
+        meaning: "Evict Pods at once below these thresholds; replaces all defaults (`nodefs.available` and `imagefs.available` below 5 % or 10 GiB, whichever is less)",
         apply: |s, v| {
             s.eviction.hard = by_signal(v, '<', str::parse)?;
             Ok(())

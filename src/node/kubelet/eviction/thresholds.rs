@@ -67,7 +67,18 @@ impl Signal {
 pub enum Threshold {
     Absolute(u64),
     Percent(f64),
+    /// The smaller of both amounts. Only a default has this form.
+    Capped {
+        percent: f64,
+        max: u64,
+    },
 }
+
+/// A share alone would evict Pods from a large disk that has plenty of free space.
+const DEFAULT_DISK_THRESHOLD: Threshold = Threshold::Capped {
+    percent: 5.0,
+    max: 10 << 30,
+};
 
 impl FromStr for Threshold {
     type Err = String;
@@ -93,6 +104,7 @@ impl Threshold {
         match self {
             Self::Absolute(amount) => amount,
             Self::Percent(percent) => (capacity as f64 * percent / 100.0) as u64,
+            Self::Capped { percent, max } => Self::Percent(percent).of(capacity).min(max),
         }
     }
 }
@@ -113,8 +125,7 @@ pub struct EvictionPolicy {
 
 impl Default for EvictionPolicy {
     fn default() -> Self {
-        let hard =
-            [Signal::NodeFs, Signal::ImageFs].map(|signal| (signal, Threshold::Percent(5.0)));
+        let hard = [Signal::NodeFs, Signal::ImageFs].map(|signal| (signal, DEFAULT_DISK_THRESHOLD));
         Self {
             hard: hard.into(),
             soft: BTreeMap::new(),
@@ -256,6 +267,30 @@ mod tests {
             (pressure.conditions().concat(), due.map(|due| due.is_hard))
         };
         steps.iter().map(step).collect()
+    }
+
+    #[test]
+    fn the_default_is_a_twentieth_of_the_disk_and_at_most_10_gib() {
+        const GIB: u64 = 1 << 30;
+        let policy = EvictionPolicy::default();
+        for signal in [Signal::NodeFs, Signal::ImageFs] {
+            let reserves = [20, 200, 2048].map(|size| policy.reserve(signal, size * GIB));
+            assert_eq!(reserves, [GIB, 10 * GIB, 10 * GIB]);
+
+            let evicts = |available| {
+                let seen = Observation {
+                    available,
+                    capacity: 2048 * GIB,
+                };
+                let mut tracker = ThresholdTracker::default();
+                let (_, due) = tracker.update(&policy, &[(signal, seen)].into(), Instant::now());
+                due.is_some()
+            };
+            assert!(!evicts(87 * GIB) && !evicts(10 * GIB) && evicts(10 * GIB - 1));
+        }
+
+        let explicit: Threshold = "5%".parse().unwrap();
+        assert_eq!(explicit.of(2000 * GIB), 100 * GIB);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 
 /// Like upstream's default for `runtimeRequestTimeout`.
-const DEADLINE: Duration = Duration::from_secs(120);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 /// List responses on a large node exceed gRPC's default limit of 4 MiB.
 const MESSAGE_LIMIT: usize = 16 << 20;
 
@@ -20,6 +20,7 @@ const MESSAGE_LIMIT: usize = 16 << 20;
 #[derive(Debug, Clone)]
 pub struct Runtime {
     client: RuntimeServiceClient<Channel>,
+    channel: Channel,
 }
 
 /// The CRI image service.
@@ -49,8 +50,14 @@ macro_rules! calls {
 
 impl Runtime {
     pub fn new(channel: Channel) -> Self {
-        let client = RuntimeServiceClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
-        Self { client }
+        let client =
+            RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_LIMIT);
+        Self { client, channel }
+    }
+
+    /// The native services on the same socket. Their calls fail if the runtime is not containerd.
+    pub fn containerd(&self) -> Containerd {
+        Containerd::new(self.channel.clone())
     }
 
     /// The generated client, for calls that have no wrapper below.
@@ -183,6 +190,12 @@ impl Containerd {
         let mut bound = self.clone();
         bound.scope.lease = lease.parse().ok();
         bound
+    }
+
+    /// For the calls that have no generated client.
+    pub(crate) fn grpc(&self) -> tonic::client::Grpc<Scoped> {
+        let service = InterceptedService::new(self.channel.clone(), self.scope.clone());
+        tonic::client::Grpc::new(service)
     }
 
     pub fn content(&self) -> native::content::v1::content_client::ContentClient<Scoped> {

@@ -15,9 +15,11 @@ mod clients;
 mod connect;
 mod content;
 mod error;
+pub mod exec;
 pub mod image;
 pub mod import;
 pub mod metrics;
+pub mod spdy_headers;
 mod views;
 
 pub use clients::{Containerd, Images, Runtime};

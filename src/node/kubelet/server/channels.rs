@@ -21,7 +21,7 @@ use tokio::sync::Mutex;
 /// Like v5, but without closing of single channels.
 const OLDER_PROTOCOL: &str = "v4.channel.k8s.io";
 /// The protocol requested from the runtime.
-const RUNTIME_PROTOCOL: &str = "v4.channel.k8s.io";
+pub(super) const RUNTIME_PROTOCOL: &str = "v4.channel.k8s.io";
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
@@ -42,7 +42,7 @@ pub(super) fn negotiate_protocol(headers: &HeaderMap) -> Option<&'static str> {
 }
 
 /// The channels of a session with their SPDY stream types, in the order in which they are opened.
-fn roles(streams: Streams) -> impl Iterator<Item = (u8, &'static str)> {
+pub(super) fn roles(streams: Streams) -> impl Iterator<Item = (u8, &'static str)> {
     let roles = [
         (true, STATUS, "error"),
         (streams.stdin, STDIN, "stdin"),
@@ -54,6 +54,14 @@ fn roles(streams: Streams) -> impl Iterator<Item = (u8, &'static str)> {
     wanted.map(|(_, channel, name)| (channel, name))
 }
 
+/// The response to a client's WebSocket handshake.
+pub(super) fn accept(headers: &HeaderMap, protocol: &'static str) -> HandlerResult {
+    websocket::accept(headers, Some(protocol)).ok_or_else(|| {
+        let problem = "the WebSocket handshake has no key";
+        HttpError::new(StatusCode::BAD_REQUEST, problem)
+    })
+}
+
 /// Opens the streams at the runtime and connects the client's channels to them.
 pub(super) async fn serve(
     backend: &Backend,
@@ -62,11 +70,7 @@ pub(super) async fn serve(
     streams: Streams,
     protocol: &'static str,
 ) -> HandlerResult {
-    let accepted = websocket::accept(request.headers(), Some(protocol));
-    let accepted = accepted.ok_or_else(|| {
-        let problem = "the WebSocket handshake has no key";
-        HttpError::new(StatusCode::BAD_REQUEST, problem)
-    })?;
+    let accepted = accept(request.headers(), protocol)?;
     let mut onward = Request::new(empty());
     *onward.method_mut() = Method::POST;
     *onward.uri_mut() = address;
@@ -115,7 +119,12 @@ fn greeting_channel(streams: Streams) -> u8 {
 }
 
 /// Relays both directions until the command exits or the client disconnects.
-async fn translate<C, R>(client: C, runtime: R, streams: Streams, protocol: &str) -> io::Result<()>
+pub(super) async fn translate<C, R>(
+    client: C,
+    runtime: R,
+    streams: Streams,
+    protocol: &str,
+) -> io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Unpin,
     R: AsyncRead + AsyncWrite,

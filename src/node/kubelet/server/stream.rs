@@ -2,17 +2,18 @@
 //!
 //! SPDY and the oldest WebSocket protocols are handled alike: the upgrade request is forwarded to
 //! the runtime's streaming URL, and bytes are then relayed unchanged. Newer protocols are
-//! translated by [`super::channels`].
+//! translated by [`super::channels`]. An exec with piped input is served by [`super::piped_exec`].
 
 use super::query::Query;
 use super::route::RequestTarget;
-use super::{HandlerResult, HttpError, ServerContext, channels, port_forward, text};
+use super::{HandlerResult, HttpError, ServerContext, channels, piped_exec, port_forward, text};
 use crate::lookup::ContainerRef;
 use http::header::{self, HeaderMap, HeaderName};
 use http::{Request, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use sampan_cri::exec::Exec;
 use sampan_cri::runtime::v1::{AttachRequest, ExecRequest, ExecSyncRequest, PortForwardRequest};
 use sampan_net::{Body, ClientConfig, ClientTls, HttpClient, TcpDialer, Trust, empty, relay};
 use sampan_util::task;
@@ -108,9 +109,21 @@ impl ServerContext {
         query: &Query,
     ) -> HandlerResult {
         let streams = Streams::parse(query)?;
+        let container_id = self.container(target)?.container_id;
+        let command = query.all("command");
+        if streams.stdin
+            && !streams.tty
+            && let Some(protocol) = piped_exec::Protocol::negotiate(request.headers())
+        {
+            let containerd = self.state.runtime.containerd();
+            if let Some(exec) = Exec::prepare(containerd, &container_id, &command).await? {
+                return piped_exec::serve(request, protocol, exec, streams, &self.state.data_dir);
+            }
+        }
+
         let exec = ExecRequest {
-            container_id: self.container(target)?.container_id,
-            cmd: query.all("command"),
+            container_id,
+            cmd: command,
             tty: streams.tty,
             stdin: streams.stdin,
             stdout: streams.stdout,

@@ -312,6 +312,19 @@ pub(super) fn protocols(scene: &Scene<'_>) {
             name,
             rest.len() == 2_000_000 && rest.bytes().all(|b| b == b'y'),
         );
+
+        let closes_output = "exec >&- 2>&-; test $(wc -c) = 3000000";
+        let (ok, _, err) = given(way(exec(closes_output)), &large);
+        scene.truth(&format!("{name} delivers all input: {err}"), ok);
+        for input in [&[][..], &large] {
+            let (ok, out, _) = talk(way(exec("echo done")), input, true);
+            scene.truth(&format!("{name} ends with the command"), ok);
+            scene.is(name, &out, "done");
+        }
+        let missing = scene.command(&["exec", "-i", "both", "--", "missing"]);
+        let (ok, _, err) = given(way(missing), b"");
+        scene.truth("a command that cannot start", !ok);
+        scene.has(name, &err, "not found");
     }
 }
 

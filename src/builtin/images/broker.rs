@@ -86,7 +86,10 @@ impl ImageBroker {
                 json!(Resolution {
                     imported: import.map(|content| content.manifest),
                     imported_architectures,
-                    last_run
+                    last_run,
+                    awaits_registry: crate::restart::can_wait(client, &pod)
+                        .await
+                        .unwrap_or_default(),
                 })
             }
             QuerySubject::ImportDetails => json!(self.details(import).await?),

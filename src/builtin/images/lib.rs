@@ -7,6 +7,7 @@ pub mod import;
 pub mod kubelets;
 pub mod last_run;
 pub mod resources;
+mod restart;
 pub mod retention;
 pub mod update_check;
 pub mod upload;

@@ -354,6 +354,9 @@ impl Puller {
             Fallback::Missing(id) => Err(format!(
                 "{error}; only {id}, which the workload last ran, may start without the registry"
             )),
+            Fallback::Withheld => Err(format!(
+                "{error}; the restart waits for the registry while the old Pods serve"
+            )),
             Fallback::None => Err(error.clone()),
         };
         let found = found.map_err(|error| self.pull_failure(request, error))?;

@@ -345,6 +345,13 @@ fn only_an_outage_starts_the_cached_image(scene: &Scene) {
     drop(refusing);
     scene.serves("other", "a", "new");
     scene.warns("UsingCachedImage", &pod);
+
+    // A restart asks for the newest image, and the old Pod serves meanwhile.
+    let old = scene.serves("news", "b", "old");
+    scene.kubectl("rollout restart deployment/news");
+    scene.warns("Failed", "the restart waits for the registry");
+    scene.kubectl("rollout undo deployment/news");
+    assert_eq!(scene.serves("news", "b", "old"), old);
 }
 
 fn only_what_can_run_elsewhere_is_replaced(scene: &Scene) {

@@ -70,6 +70,8 @@ pub(super) enum Fallback {
     OnServers(Vec<Offer>),
     /// The workload last ran the image with this ID, which is not to be had.
     Missing(String),
+    /// A restart is to fetch the newest image, and the old Pods serve meanwhile.
+    Withheld,
     None,
 }
 
@@ -110,6 +112,10 @@ impl Puller {
             && self.may_use(pod, image, &local.id).await
         {
             return Fallback::Local(local);
+        }
+
+        if request.policy == "Always" && resolution.is_some_and(|known| known.awaits_registry) {
+            return Fallback::Withheld;
         }
 
         // Only a server knows what other Pods of the workload have run.

@@ -105,6 +105,8 @@ pub struct Resolution {
     pub imported_architectures: Vec<String>,
     /// The image ID that the Pod's workload last ran.
     pub last_run: Option<String>,
+    /// The Pod is part of a restart whose old Pods all serve, so an image that it always pulls must come from the registry.
+    pub awaits_registry: bool,
 }
 
 /// The images that neither expire nor give way to a standby image.

@@ -2,6 +2,7 @@
 
 mod command;
 mod options;
+pub(crate) mod prune;
 mod resources;
 mod sandbox;
 mod service;
@@ -60,6 +61,7 @@ pub struct Settings {
     pub cluster_domain: String,
     /// Makes a kubeconfig for one run, whose certificate is valid for this long.
     pub kubeconfig: Arc<dyn Fn(Duration) -> std::io::Result<String> + Send + Sync>,
+    pub registry: Arc<sampan_api::Registry>,
 }
 
 pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
@@ -150,10 +152,30 @@ impl Controller {
         set_status(client, chart, reason, message).await
     }
 
+    async fn prune(&mut self, chart: &mut HelmChart, api: &Reconciler) -> Result<(), Error> {
+        match prune::remove_release(&api.client, chart, &self.settings).await {
+            Ok(kept) if kept.is_empty() => Ok(()),
+            Ok(kept) => {
+                let message = format!("the release was removed, except for {}", kept.join(", "));
+                tracing::info!(chart = chart.name(), "{message}");
+                self.warnings.recorder.normal(&*chart, "DataKept", message);
+                Ok(())
+            }
+            Err(error) => {
+                api.again_after(prune::RETRY_DELAY);
+                self.refuse(chart, "PruneFailed", &error.to_string(), &api.client)
+                    .await
+            }
+        }
+    }
+
     async fn sync(&mut self, chart: &mut HelmChart, api: &Reconciler) -> Result<(), Error> {
         let client = &api.client;
         let is_deleted = chart.metadata.deletion_timestamp.is_some();
         let is_system = chart.metadata.namespace.as_deref() == Some(SYSTEM_NAMESPACE);
+        if is_system && prune::is_pruned(chart) {
+            return self.prune(chart, api).await;
+        }
         if chart.is_unmanaged() {
             return match is_system && is_deleted {
                 true => set_finalizer(client, chart, false).await,

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use self::files::{Scan, Watches};
 use self::inventory::{Entry, Inventory, ObjectId};
 use self::parse::{Document, Problem};
+use crate::helm::prune;
 use crate::redact::Redactor;
 use crate::undone;
 
@@ -41,6 +42,7 @@ const MAX_REPORTED: usize = 20;
 const MAX_MESSAGE_CHARS: usize = 1000;
 const CRD: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinition");
 const NAMESPACE: (&str, &str) = ("", "Namespace");
+const HELM_CHART: (&str, &str) = ("helm.cattle.io", "HelmChart");
 /// Deleting one of these destroys data.
 const NEVER_PRUNED: [(&str, &str); 4] = [
     CRD,
@@ -217,7 +219,20 @@ impl Deployer {
             let target = id.target(document.version(), &resource.plural);
             match self.deploy(client, &target, document, &id, inventory).await {
                 Ok(entry) => {
-                    self.applied.insert(id.clone(), digest);
+                    // A file may come back while its chart is being pruned, and is applied again once that has gone.
+                    if (&*id.group, &*id.kind) == HELM_CHART
+                        && prune::may_be_leaving(
+                            client,
+                            id.namespace.as_deref(),
+                            &id.name,
+                            &entry.uid,
+                        )
+                        .await
+                    {
+                        problems.push(document.problem(format!("{id} is still being deleted")));
+                    } else {
+                        self.applied.insert(id.clone(), digest);
+                    }
                     inventory.entries.insert(id, entry);
                 }
                 Err(error) => {
@@ -306,14 +321,23 @@ impl Deployer {
                 )
             } else if NEVER_PRUNED.contains(&(&id.group, &id.kind)) {
                 ("NotPruned", "was left: deleting it could destroy data")
-            } else if let Err(error) = self.delete(&id, uid, &api.client).await {
-                problems.push(Problem::of_file(
-                    &file,
-                    format!("cannot prune {id}: {error}"),
-                ));
-                continue;
             } else {
-                ("Pruned", "was deleted")
+                match self.delete(&id, uid, &api.client).await {
+                    Ok(true) => ("Pruned", "was deleted"),
+                    Ok(false) => (
+                        "NotPruned",
+                        "was left: another controller could uninstall it with its data",
+                    ),
+                    Err(error) => {
+                        let problem = format!("cannot prune {id}: {error}");
+                        problems.push(Problem::of_file(&file, problem));
+                        // Without its HelmChartConfig, which comes later, the chart would be upgraded to other values.
+                        if (&*id.group, &*id.kind) == HELM_CHART {
+                            break;
+                        }
+                        continue;
+                    }
+                }
             };
             let message = format!("{id} is no longer in {file} and {outcome}");
             tracing::info!("{message}");
@@ -325,7 +349,11 @@ impl Deployer {
         Ok(())
     }
 
-    async fn delete(&self, id: &ObjectId, uid: String, client: &Client) -> Result<(), Error> {
+    /// Returns false if the object was left.
+    async fn delete(&self, id: &ObjectId, uid: String, client: &Client) -> Result<bool, Error> {
+        if (&*id.group, &*id.kind) == HELM_CHART {
+            return prune::delete_chart(client, id.namespace.as_deref(), &id.name, &uid).await;
+        }
         let snapshot = self.settings.registry.snapshot();
         let found = snapshot
             .with_objects()
@@ -338,12 +366,12 @@ impl Deployer {
                 Some(id.target(&served.version, &resource.plural))
             });
         // Without its CRD the object is gone.
-        let Some(target) = found else { return Ok(()) };
+        let Some(target) = found else { return Ok(true) };
         let options = DeleteOptions::uid(uid).propagation(Propagation::Background);
         match client.delete_raw(&target, &options).await {
             // The name now belongs to an object that a user has created.
-            Err(error) if error.is_conflict() => Ok(()),
-            deleted => sampan_client::unless_gone(deleted),
+            Err(error) if error.is_conflict() => Ok(true),
+            deleted => sampan_client::unless_gone(deleted).map(|()| true),
         }
     }
 

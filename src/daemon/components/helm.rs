@@ -42,6 +42,7 @@ async fn start(context: Context<ServerHost>) -> anyhow::Result<Option<Instance>>
         api_address: given.local_address().ip(),
         cluster_domain: given.cluster_domain.clone(),
         kubeconfig: Arc::new(kubeconfig),
+        registry: plane.server.core().registry.clone(),
     };
     addon::start(context, move |client, stop| {
         helm::run(client, settings.clone(), stop)

@@ -168,6 +168,19 @@ impl Invocation {
             let copied = copy.await.map_err(io::Error::other)?;
             copied.map_err(|error| HelmError::Spec(format!("{context}: {error}")))?;
         }
+        let sandbox = self.sandbox(helm, &directory, repository, settings)?;
+        tokio::time::timeout(MAX_RUN_TIME, self.run_in(&sandbox, chart))
+            .await
+            .map_err(|_| HelmError::Interrupted)?
+    }
+
+    fn sandbox(
+        &self,
+        helm: &Path,
+        directory: &WorkDir<'_>,
+        repository: Option<&HostEntry>,
+        settings: &Settings,
+    ) -> io::Result<Sandbox> {
         let kubeconfig = (settings.kubeconfig)(MAX_RUN_TIME)?;
         directory.write(KUBECONFIG_FILE, kubeconfig.as_bytes())?;
         let mut sandbox = Sandbox::new(helm, directory.0, settings.api_address, repository)?;
@@ -175,9 +188,7 @@ impl Invocation {
             let driver = ("HELM_DRIVER", "configmap".into());
             sandbox.environment.push(driver);
         }
-        tokio::time::timeout(MAX_RUN_TIME, self.run_in(&sandbox, chart))
-            .await
-            .map_err(|_| HelmError::Interrupted)?
+        Ok(sandbox)
     }
 
     async fn run_in(
@@ -253,6 +264,26 @@ impl Invocation {
         }
         let message = redactor.apply(message.trim());
         message.chars().take(MAX_MESSAGE_CHARS).collect()
+    }
+}
+
+/// The objects of the chart's release, as YAML. Empty if there is no release.
+pub(super) async fn release_manifest(
+    chart: &HelmChart,
+    settings: &Settings,
+) -> Result<String, HelmError> {
+    let helm = find_helm().ok_or(HelmError::NotFound)?;
+    let mut run = Invocation::default();
+    run.options.stores_in_config_maps = chart.status.config_map_driver;
+    let directory = WorkDir::create(&settings.work_dir)?;
+    let sandbox = run.sandbox(&helm, &directory, None, settings)?;
+
+    let namespace = format!("--namespace={}", chart.release_namespace());
+    let get = ["get", "manifest", &namespace, "--", chart.name()].map(str::to_owned);
+    let output = tokio::time::timeout(MAX_RUN_TIME, run.output(&sandbox, &get)).await;
+    match output.map_err(|_| HelmError::Interrupted)? {
+        Err(HelmError::Failed(why)) if why.contains("release: not found") => Ok(String::new()),
+        output => Ok(String::from_utf8_lossy(&output?).into_owned()),
     }
 }
 

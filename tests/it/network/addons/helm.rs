@@ -10,9 +10,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sampan_pki::CertificateInfo;
 
-use super::shows;
+use super::{is_gone, shows};
 use crate::support::process::{ControlPlane, Sampan};
-use crate::support::{Scratch, run, tools};
+use crate::support::{Scratch, eventually, run, tools};
 
 const TEMPLATE: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: {{ .Release.Name }} }\n\
     data: {key: '{{ .Values.size }} {{ join \"+\" .Values.list }}', {{ .Values.extra | default \"other\" | quote }}: ''}\n";
@@ -139,4 +139,75 @@ fn helm_is_confined_and_carries_out_the_fields_of_k3s() {
     let pem = STANDARD.decode(rest.lines().next().unwrap()).unwrap();
     let certificate = CertificateInfo::from_pem(&String::from_utf8(pem).unwrap()).unwrap();
     assert!(certificate.not_after < SystemTime::now() + Duration::from_secs(3660));
+}
+
+/// Objects that hold data, a StatefulSet that takes its claim with it, and an account that will own a Secret.
+const DATA_TEMPLATE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: extra}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: password}}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: files}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi} } } }
+---
+{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: boats.boats.test}, spec: {group: boats.test,
+  scope: Namespaced, names: {kind: Boat, plural: boats}, versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object} } }]} }
+---
+{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {app: db} },
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete},
+  template: {metadata: {labels: {app: db} }, spec: {containers: [{name: db, image: none}]} },
+  volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi} } } }]} }
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: owner}}
+";
+
+#[test]
+fn a_pruned_chart_keeps_its_data_and_a_deleted_one_does_not() {
+    let plane = ControlPlane::spawn_on(&[], |data| {
+        let chart = data.join("server/static/demo");
+        write_chart(&chart, "{}");
+        // Helm takes a document that begins with a brace for JSON.
+        let documents = format!("---\n{DATA_TEMPLATE}").replace("---\n", "---\n# YAML\n");
+        fs::write(chart.join("templates/data.yaml"), documents).unwrap();
+        vec![("PATH".to_owned(), tools().join("bin").display().to_string())]
+    });
+    plane.wait_ready();
+    let server = &plane.sampan;
+    let file = server.data_dir.join("server/manifests/app.yaml");
+    let chart = "{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: app, namespace: kube-system},
+        spec: {targetNamespace: default, chart: 'https://%{KUBERNETES_API}%/static/demo'}}";
+    eventually("the directory exists", || {
+        fs::write(&file, chart).map_err(|error| error.to_string())
+    });
+    state(server, "app", "is installed");
+    shows(server, "get pvc data-db-0 -o yaml", "kind: StatefulSet");
+    let owner = run(&mut server.kubectl("get serviceaccount owner -o jsonpath={.metadata.uid}"));
+    server.apply(&format!(
+        "{{apiVersion: v1, kind: Secret, metadata: {{name: owned, ownerReferences: [{{apiVersion: v1, kind: ServiceAccount, name: owner, uid: '{owner}'}}]}}}}"
+    ));
+    let data = "get ns/extra secret/password secret/owned pvc/files pvc/data-db-0 crd/boats.boats.test \
+        -o jsonpath={.items[*].metadata['uid','deletionTimestamp']}";
+    let before = run(&mut server.kubectl(data));
+
+    fs::rename(&file, file.with_extension("bak")).unwrap();
+    for object in [
+        "hc/app -n kube-system",
+        "configmap/app",
+        "statefulset/db",
+        "pod/db-0",
+    ] {
+        is_gone(server, object);
+    }
+    is_gone(server, "secrets -l owner=helm");
+    shows(
+        server,
+        "get events -n kube-system",
+        "PersistentVolumeClaim files",
+    );
+    assert_eq!(run(&mut server.kubectl(data)), before);
+
+    fs::rename(file.with_extension("bak"), &file).unwrap();
+    state(server, "app", "is installed");
+    assert_eq!(run(&mut server.kubectl(data)), before);
+
+    run(&mut server.kubectl("delete hc app -n kube-system --timeout=180s"));
+    is_gone(server, "pvc/files secret/password");
 }

@@ -148,6 +148,7 @@ fn is_selected(node: &Node, service: &Service, nodes: &[Arc<Node>]) -> bool {
     let pool = label(&service.metadata, POOL_LABEL);
     label(&node.metadata, ENABLE_LABEL).map_or_else(|| !is_opt_in(), |value| value == "true")
         && label(&node.metadata, EXCLUDE_LABEL).is_none()
+        && !exposure::is_closed_by_taint(service, node)
         && pool.is_none_or(|pool| label(&node.metadata, POOL_LABEL) == Some(pool))
 }
 

@@ -12,28 +12,25 @@ const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges
 
 /// The admitted ranges of one family. `None` admits every client, and an empty list none.
 ///
-/// As in kube-proxy, the field does not restrict a family for which it has no range. The annotation closes such a
-/// family, as in k3s, and so does a range that cannot be read.
+/// As in k3s, a family without a range is closed, and a range that cannot be read admits no client. `0.0.0.0/0` alone is
+/// what charts write for no restriction.
 pub(crate) fn of(service: &Service, family: Family) -> Option<Vec<IpNet>> {
     let field = service
         .spec
         .iter()
         .flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
     let mut texts: Vec<&str> = field.map(|text| text.trim()).collect();
-    let is_from_field = !texts.is_empty();
-    if !is_from_field {
-        let annotation = nodes::annotation(&service.metadata, ANNOTATION)?.trim();
-        if ["", "0.0.0.0/0"].contains(&annotation) {
-            return None;
-        }
+    if texts.is_empty() {
+        let annotation = nodes::annotation(&service.metadata, ANNOTATION)?;
         texts = annotation.split(',').map(str::trim).collect();
+    }
+    if matches!(texts[..], ["" | "0.0.0.0/0"]) {
+        return None;
     }
 
     let mut ranges: Vec<IpNet> = texts.iter().filter_map(|text| text.parse().ok()).collect();
-    let is_readable = ranges.len() == texts.len();
     ranges.retain(|range| range.addr().is_ipv6() == (family == Family::Ip6));
-    let is_unrestricted = is_from_field && is_readable && ranges.is_empty();
-    (!is_unrestricted).then_some(ranges)
+    Some(ranges)
 }
 
 /// Whether the Service has no source ranges at all, or one that holds `client`.
@@ -65,13 +62,15 @@ mod tests {
             (
                 &[" 192.0.2.0/24 "],
                 "10.0.0.0/8",
-                "[Some([192.0.2.0/24]), None]",
+                "[Some([192.0.2.0/24]), Some([])]",
             ),
             (
                 &["192.0.2.0/24", "::/128"],
                 "",
                 "[Some([192.0.2.0/24]), Some([::/128])]",
             ),
+            (&["fd00::/8"], "", "[Some([]), Some([fd00::/8])]"),
+            (&["0.0.0.0/0"], "", "[None, None]"),
             (&["lan"], "", "[Some([]), Some([])]"),
         ] {
             let service = json!({

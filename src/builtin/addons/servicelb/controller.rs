@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::node_addresses::{self, AddressRequest};
 use super::{
-    Assignment, FROM_NODES, FROM_POOL, carriers, condition, endpoint_nodes, entries, exposure,
+    Assignment, FROM_NODES, FROM_POOL, carriers, condition, endpoint_nodes, entries,
     external_addresses, has_our_addresses, is_load_balancer, is_managed, is_selected, listed, pool,
     pool_health,
 };
@@ -163,10 +163,8 @@ impl Controller {
             assignments
         };
         for (service, assignment) in managed.iter().zip(&mut assignments) {
-            let unrestricted = exposure::unrestricted_family(service, &assignment.addresses);
-            assignment.warnings.extend(unrestricted);
             if !nodes.is_empty() && !nodes.iter().any(|node| is_selected(node, service, &nodes)) {
-                let message = "no node has the enablelb and lbpool labels that this Service needs";
+                let message = "no node has the enablelb and lbpool labels that this Service needs, and only taints that it tolerates";
                 assignment
                     .warnings
                     .push(("NoEligibleNode", message.to_owned()));

@@ -1,8 +1,7 @@
-//! Warnings about ports that are open here and would be closed in k3s. Pure.
+//! What a node's taints mean for its load balancer ports. Pure.
 //!
-//! They stay open because earlier releases served them, and an upgrade must not cut off an app's clients.
-
-use std::net::IpAddr;
+//! k3s closes the ports, and so does a node that has come from k3s. On other nodes they stay open with a warning, because
+//! earlier releases served them, and an upgrade must not cut off an app's clients.
 
 use k8s_openapi::api::core::v1::{Node, Service, Taint, Toleration};
 use sampan_client::nodes;
@@ -11,6 +10,8 @@ use super::EXCLUDE_LABEL;
 
 /// The Service annotation from which k3s takes further tolerations for its load balancer Pods.
 const TOLERATIONS: &str = "svccontroller.k3s.cattle.io/tolerations";
+/// With `true` on a Node, its taints close its load balancer ports. `sampan migrate` sets it.
+const ENFORCE_TAINTS: &str = "sampan.io/enforce-load-balancer-taints";
 const CONTROL_PLANE_TAINTS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/master",
@@ -18,8 +19,7 @@ const CONTROL_PLANE_TAINTS: [&str; 2] = [
 
 /// The warning for a node that serves the Service despite a taint.
 pub(super) fn tainted_node(service: &Service, node: &Node) -> Option<(&'static str, String)> {
-    let mut taints = node.spec.as_ref()?.taints.iter().flatten();
-    let taint = taints.find(|taint| is_restricting(taint) && !is_tolerated(service, taint))?;
+    let taint = untolerated_taint(service, node)?;
     let name = nodes::name(node);
     let message = format!(
         "node {name} serves this Service despite its taint {}:{}. To close the ports there, run \
@@ -28,6 +28,16 @@ pub(super) fn tainted_node(service: &Service, node: &Node) -> Option<(&'static s
         taint.key, taint.effect
     );
     Some(("TaintIgnored", message))
+}
+
+pub(super) fn is_closed_by_taint(service: &Service, node: &Node) -> bool {
+    nodes::annotation(&node.metadata, ENFORCE_TAINTS) == Some("true")
+        && untolerated_taint(service, node).is_some()
+}
+
+fn untolerated_taint<'a>(service: &Service, node: &'a Node) -> Option<&'a Taint> {
+    let mut taints = node.spec.as_ref()?.taints.iter().flatten();
+    taints.find(|taint| is_restricting(taint) && !is_tolerated(service, taint))
 }
 
 /// Whether an owner has set the taint to keep workloads away. Those below `node.kubernetes.io` report a node's state.
@@ -55,33 +65,4 @@ fn is_tolerated(service: &Service, taint: &Taint) -> bool {
             && is_any_or(&toleration.effect, &taint.effect)
             && (has_value || toleration.operator.as_deref() == Some("Exists"))
     })
-}
-
-/// The warning for a Service with an address of a family that its source ranges do not restrict.
-pub(super) fn unrestricted_family(
-    service: &Service,
-    addresses: &[IpAddr],
-) -> Option<(&'static str, String)> {
-    let ranges = service
-        .spec
-        .as_ref()?
-        .load_balancer_source_ranges
-        .as_ref()?;
-    if ranges.iter().all(|range| range.trim() == "0.0.0.0/0") {
-        return None;
-    }
-    let is_restricted = |address: &IpAddr| {
-        ranges
-            .iter()
-            .any(|range| range.contains(':') == address.is_ipv6())
-    };
-    let (family, empty_range) = match addresses.iter().find(|address| !is_restricted(address))? {
-        IpAddr::V4(_) => ("IPv4", "0.0.0.0/32"),
-        IpAddr::V6(_) => ("IPv6", "::/128"),
-    };
-    let message = format!(
-        "loadBalancerSourceRanges has no {family} range, so every {family} client is admitted. Add the ranges to \
-         admit, or {empty_range} to admit none"
-    );
-    Some(("SourceRangesIncomplete", message))
 }

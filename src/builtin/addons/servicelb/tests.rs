@@ -338,26 +338,22 @@ fn a_tainted_node_keeps_serving_and_a_warning_says_how_to_close_its_ports() {
 }
 
 #[test]
-fn source_ranges_that_leave_a_family_open_get_a_warning() {
-    let addresses = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap());
-    let warning = |ranges: &[&str], addresses: &[IpAddr]| {
+fn a_migrated_node_serves_only_the_services_that_tolerate_its_taints() {
+    let mut tainted = node("a", "10.0.0.1", json!({}), "");
+    let edited = Arc::make_mut(&mut tainted);
+    let spec = json!({"taints": [{"key": "edge", "effect": "NoSchedule"}]});
+    edited.spec = serde_json::from_value(spec).unwrap();
+    let annotations = edited.metadata.annotations.get_or_insert_default();
+    annotations.insert(
+        "sampan.io/enforce-load-balancer-taints".to_owned(),
+        "true".to_owned(),
+    );
+
+    for (tolerations, expected) in [("[]", ""), ("[{key: edge}]", "10.0.0.1")] {
         let web = service("web", "TCP/80", |service| {
-            service["spec"]["loadBalancerSourceRanges"] = json!(ranges)
+            service["metadata"]["annotations"] =
+                json!({"svccontroller.k3s.cattle.io/tolerations": tolerations});
         });
-        exposure::unrestricted_family(&web, addresses).map(|(_, message)| message)
-    };
-    assert!(
-        warning(&["10.0.0.0/8"], &addresses)
-            .unwrap()
-            .contains("every IPv6 client")
-    );
-    assert!(
-        warning(&["fd00::/8"], &addresses)
-            .unwrap()
-            .contains("every IPv4 client")
-    );
-    assert_eq!(warning(&["10.0.0.0/8"], &addresses[..1]), None);
-    for ranges in [&[][..], &["0.0.0.0/0"], &["10.0.0.0/8", "::/128"]] {
-        assert_eq!(warning(ranges, &addresses), None);
+        assert_eq!(on_nodes(&[web], &[Arc::clone(&tainted)]), [expected]);
     }
 }

@@ -424,7 +424,6 @@ impl Trial<'_, '_> {
             .filter(|one| service::has_port(one, via.port()))
             .filter(|one| service::external_addresses(one).contains(&via.ip()))
             .find_map(SourceRanges::of)
-            .filter(|ranges| ranges.apply_to(via.ip()))
     }
 
     /// The first Service of the route, one of its ready Pods, and the port there.

@@ -22,27 +22,19 @@ impl<'a> SourceRanges<'a> {
     /// `None` if the Service admits everyone. The field comes before the annotation.
     pub(super) fn of(service: &'a Value) -> Option<Self> {
         let field = service.list("spec.loadBalancerSourceRanges").iter();
-        let annotated = service
-            .annotation(ANNOTATION)
-            .filter(|text| text.trim() != "0.0.0.0/0")
-            .unwrap_or_default();
-        Self::new(FIELD, field.filter_map(Value::as_str)).or_else(|| {
+        let annotated = service.annotation(ANNOTATION).unwrap_or_default();
+        let found = Self::new(FIELD, field.filter_map(Value::as_str)).or_else(|| {
             Self::new(
                 "its annotation load-balancer-source-ranges",
                 annotated.split(','),
             )
-        })
+        });
+        found.filter(|found| found.ranges != ["0.0.0.0/0"])
     }
 
     fn new(setting: &'static str, ranges: impl Iterator<Item = &'a str>) -> Option<Self> {
         let ranges = Vec::from_iter(ranges.map(str::trim).filter(|range| !range.is_empty()));
         (!ranges.is_empty()).then_some(Self { setting, ranges })
-    }
-
-    /// The field leaves an IP family open for which it has no range. The annotation closes it.
-    pub(super) fn apply_to(&self, address: IpAddr) -> bool {
-        let is_of_family = |range: &&str| range.contains(':') == address.is_ipv6();
-        self.setting != FIELD || self.ranges.iter().any(is_of_family)
     }
 
     pub(super) fn admits(&self, client: IpAddr) -> bool {

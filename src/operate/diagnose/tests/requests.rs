@@ -327,13 +327,13 @@ async fn source_ranges_that_leave_this_machine_out_are_no_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn source_ranges_of_another_ip_family_excuse_no_outage() {
+async fn source_ranges_of_another_ip_family_close_this_one() {
     let dropped = |probe: &Probe| Exchange {
         source: "192.0.2.1".parse().ok(),
         ..refused(probe)
     };
     restricted(dropped, &["fd00::/8"])
-        .expect("svc/web", Layer::Service, "nothing listens there")
+        .expect("svc/web", Layer::None, "admits only fd00::/8")
         .await;
 }
 

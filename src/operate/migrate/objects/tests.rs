@@ -346,3 +346,25 @@ fn what_stops_working_is_named() {
     }
     assert!(!report.contains("mqtt"), "{report}");
 }
+
+#[test]
+fn a_tainted_node_without_load_balancers_stays_without() {
+    let tainted = json!({"spec": {"taints": [{"key": "edge", "effect": "NoSchedule"}]}});
+    let labelled = json!({"metadata": {"labels": {"svccontroller.k3s.cattle.io/svcname": "a"}}});
+    let mut pod = owned_by("DaemonSet svclb-a");
+    pod["metadata"]["labels"] = labelled["metadata"]["labels"].clone();
+    pod["spec"] = json!({"nodeName": "serving", "containers": []});
+    let objects = vec![
+        object("Node", "closed", tainted.clone()),
+        object("Node", "serving", tainted),
+        object("Node", "plain", json!({})),
+        object("DaemonSet", "kube-system/svclb-a", labelled),
+        object("Pod", "kube-system/svclb-a-1", pod),
+    ];
+    let (plan, _) = run(objects, &[], &[]);
+    let enforces = ["closed", "serving", "plain"].map(|name| {
+        let node = tree(&plan, &format!("Node {name}"));
+        node["metadata"]["annotations"]["sampan.io/enforce-load-balancer-taints"] == "true"
+    });
+    assert_eq!(enforces, [true, false, false]);
+}

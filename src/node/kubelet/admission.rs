@@ -28,9 +28,30 @@ pub struct NodeSnapshot<'a> {
 pub fn admit(pod: &Pod, room: &NodeSnapshot<'_>) -> Option<Verdict> {
     other_os(pod)
         .or_else(|| unsafe_sysctl(pod, room.unsafe_sysctls))
+        .or_else(|| unenforced_groups(pod, room.node?))
         .or_else(|| too_large(pod, room))
         .or_else(|| wrong_node(pod, room))
         .or_else(|| taken_ports(pod, room))
+}
+
+/// A runtime without the feature would also give the containers the groups that their image lists.
+fn unenforced_groups(pod: &Pod, node: &Node) -> Option<Verdict> {
+    let context = pod::spec(pod).security_context.as_ref()?;
+    if context.supplemental_groups_policy.as_deref() != Some("Strict") {
+        return None;
+    }
+    let status = node.status.as_ref()?;
+    let runtime = &status.node_info.as_ref()?.container_runtime_version;
+    let features = status.features.as_ref();
+    let reported = features.and_then(|features| features.supplemental_groups_policy);
+    // containerd 1.x reports no features at all.
+    let is_supported = reported.unwrap_or(!runtime.starts_with("containerd://1."));
+    (!is_supported).then(|| {
+        let message = format!(
+            "supplementalGroupsPolicy: Strict needs containerd 2.0, and this node runs {runtime}"
+        );
+        refused("SupplementalGroupsPolicyNotSupported", message)
+    })
 }
 
 fn refused(reason: &str, message: String) -> Verdict {
@@ -387,6 +408,24 @@ mod tests {
         assert_eq!(judged(json!({"example.com/rod": "3"}), &[]), None);
         let reason = judged(json!({"example.com/rod": "3"}), &[&pod]).unwrap();
         assert_eq!(reason, "OutOfexample.com/rod");
+    }
+
+    #[test]
+    fn strict_groups_need_a_runtime_that_enforces_them() {
+        for (policy, runtime, feature, is_refused) in [
+            ("Strict", "containerd://1.6.20", None, true),
+            ("Strict", "cri-o://1.30.0", Some(false), true),
+            ("Strict", "containerd://2.1.0", Some(true), false),
+            ("Merge", "containerd://1.6.20", None, false),
+        ] {
+            let context = json!({"supplementalGroupsPolicy": policy});
+            let pod = json!({"spec": {"containers": [], "securityContext": context}});
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let status = json!({"nodeInfo": {"containerRuntimeVersion": runtime}, "features": {"supplementalGroupsPolicy": feature}});
+            let node: Node = serde_json::from_value(json!({"status": status})).unwrap();
+            let verdict = unenforced_groups(&pod, &node);
+            assert_eq!(verdict.is_some(), is_refused, "{policy} on {runtime}");
+        }
     }
 
     #[test]

@@ -128,8 +128,7 @@ fn add_all(
         match sources.objects.secret(&reference.name) {
             Some(secret) => {
                 for (key, value) in secret.data.iter().flatten() {
-                    let value = String::from_utf8_lossy(&value.0).into_owned();
-                    set(key, value)?;
+                    set(key, as_variable(&value.0))?;
                 }
             }
             None if reference.optional == Some(true) => {}
@@ -137,6 +136,17 @@ fn add_all(
         }
     }
     Ok(())
+}
+
+/// The value that a Secret's bytes have in a container of upstream's. The runtime writes variables as JSON, in which Go
+/// replaces each byte that is not UTF-8. An app may use the result as a key, so it must not differ after a migration.
+fn as_variable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
+    }
+    text
 }
 
 pub fn not_found(kind: &str, name: &str) -> String {
@@ -182,7 +192,7 @@ fn from_source(sources: &EnvSources<'_>, source: &EnvVarSource) -> Result<Option
         };
         let value = secret.data.as_ref().and_then(|d| d.get(&selector.key));
         return match value {
-            Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
+            Some(value) => Ok(Some(as_variable(&value.0))),
             None => absent(
                 optional,
                 format!(
@@ -350,6 +360,12 @@ mod tests {
                 "NODE=n1"
             ]
         );
+    }
+
+    #[test]
+    fn each_byte_that_is_not_utf_8_is_replaced() {
+        assert_eq!(as_variable("pä€".as_bytes()), "pä€");
+        assert_eq!(as_variable(b"a\xe2\x82b\xff"), "a\u{fffd}\u{fffd}b\u{fffd}");
     }
 
     #[test]

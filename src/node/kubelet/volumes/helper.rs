@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Formatting a large disk on a small board takes minutes, and must not be cut short.
+/// Formatting or checking a large disk on a small board takes minutes, and must not be cut short.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(3600);
 const NFS_PACKAGE: &str = "nfs-common (Debian, Ubuntu, Raspberry Pi OS) or nfs-utils";
 pub(super) const PLUGINS: [&str; 2] = ["kubernetes.io~nfs", "kubernetes.io~local-device"];
@@ -70,10 +70,10 @@ impl HelperMount {
             }
             MountSource::Device { path, fs_type } => {
                 if !self.read_only {
-                    let format =
-                        format_if_blank(programs.to_owned(), path.clone(), fs_type.clone());
-                    // A task of its own: deleting the Pod must not leave half a file system.
-                    task::spawn_plain(format)
+                    let prepare =
+                        format_or_check(programs.to_owned(), path.clone(), fs_type.clone());
+                    // A task of its own: deleting the Pod must not leave half a file system, or half a repair.
+                    task::spawn_plain(prepare)
                         .await
                         .map_err(|error| Error::Source(error.to_string()))??;
                 }
@@ -119,8 +119,8 @@ fn nfs_export(server: &str, path: &str) -> Result<String, Error> {
     })
 }
 
-/// Formats a device on which blkid finds nothing: no file system, partition table, RAID or encryption header.
-async fn format_if_blank(programs: PathBuf, device: PathBuf, fs_type: String) -> Result<(), Error> {
+/// Formats a device on which blkid finds nothing: no file system, partition table, RAID or encryption header. Checks any other.
+async fn format_or_check(programs: PathBuf, device: PathBuf, fs_type: String) -> Result<(), Error> {
     const NOTHING_FOUND: i32 = 2;
     /// Two Pods of one claim may both find it blank.
     static FORMATTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -140,7 +140,7 @@ async fn format_if_blank(programs: PathBuf, device: PathBuf, fs_type: String) ->
         .run(&["-p".as_ref(), device.as_os_str()], TIMEOUT)
         .await?;
     if probe.status.code() != Some(NOTHING_FOUND) || !probe.stderr.is_empty() {
-        return Ok(());
+        return check(&programs, &device).await;
     }
     if !fs_type.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return Err(Error::Source(format!(
@@ -154,6 +154,34 @@ async fn format_if_blank(programs: PathBuf, device: PathBuf, fs_type: String) ->
         &format!("with the tools for {fs_type}"),
     )?;
     mkfs.succeed(&[device.as_os_str()], FORMAT_TIMEOUT).await
+}
+
+/// Repairs what is safe to repair, as upstream does. Only errors that remain keep the device from being mounted.
+async fn check(programs: &Path, device: &Path) -> Result<(), Error> {
+    /// A bit of fsck's exit code.
+    const ERRORS_LEFT: i32 = 4;
+    if is_in_use(device) {
+        return Ok(());
+    }
+    let Ok(fsck) = Program::find(programs, "fsck", "util-linux") else {
+        tracing::warn!(device = %device.display(), "fsck is not installed, so the volume is not checked");
+        return Ok(());
+    };
+
+    let arguments = ["-a".as_ref(), device.as_os_str()];
+    let output = fsck.run(&arguments, FORMAT_TIMEOUT).await?;
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let (device, report) = (device.display(), report.trim());
+    match output.status.code() {
+        Some(0) => Ok(()),
+        Some(code) if code & ERRORS_LEFT == 0 => {
+            tracing::warn!(%device, code, "fsck: {report}");
+            Ok(())
+        }
+        _ => Err(Error::Source(format!(
+            "fsck found errors on {device} that it cannot repair by itself; copy the device, then run `fsck {device}`: {report}"
+        ))),
+    }
 }
 
 struct Program(PathBuf);
@@ -217,6 +245,34 @@ mod tests {
         assert_eq!(nfs_export("nas.lan", "/a b").unwrap(), "nas.lan:/a b");
         assert_eq!(nfs_export("fd00::1", "/x").unwrap(), "[fd00::1]:/x");
         assert!(nfs_export("-oremount", "/x").is_err() && nfs_export("a,b", "/x").is_err());
+    }
+
+    #[tokio::test]
+    async fn a_file_system_is_repaired_or_else_not_mounted() {
+        let programs = Path::new("/nowhere");
+        let image = std::env::temp_dir().join(format!("sampan-fsck-{}", std::process::id()));
+        std::fs::File::create(&image)
+            .unwrap()
+            .set_len(4 << 20)
+            .unwrap();
+        let prepare = || format_or_check(programs.to_owned(), image.clone(), "ext4".to_owned());
+        let debugfs = async |request: &str| {
+            let program = Program::find(programs, "debugfs", "e2fsprogs").unwrap();
+            let arguments = ["-wR".as_ref(), request.as_ref(), image.as_os_str()];
+            String::from_utf8(program.run(&arguments, TIMEOUT).await.unwrap().stdout).unwrap()
+        };
+        prepare().await.unwrap();
+
+        debugfs("ssv state 2").await;
+        assert!(debugfs("stats").await.contains("with errors"));
+        prepare().await.unwrap();
+        assert!(!debugfs("stats").await.contains("with errors"));
+
+        debugfs("clri <2>").await;
+        debugfs("ssv state 2").await;
+        let error = prepare().await.unwrap_err().to_string();
+        assert!(error.contains("cannot repair"), "{error}");
+        std::fs::remove_file(&image).unwrap();
     }
 
     #[test]

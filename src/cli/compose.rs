@@ -335,9 +335,8 @@ impl Invocation<'_> {
             Action::Logs => session.logs(project, &log_options(self.arguments)).await?,
             Action::Exec => {
                 let mut arguments = cluster_access::kubectl_flags(self.arguments)?;
-                let kubectl = tools::KUBECTL.without_defaults(&arguments)?;
                 let exec = session
-                    .exec_arguments(project, &self.exec_options(), kubectl)
+                    .exec_arguments(project, &self.exec_options())
                     .await?;
                 arguments.extend(exec.into_iter().map(OsString::from));
                 tools::KUBECTL.run_without_defaults(&arguments)?;

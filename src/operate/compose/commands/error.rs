@@ -21,6 +21,8 @@ pub enum CommandError {
     Api(#[from] sampan_client::Error),
     #[error(transparent)]
     ClusterInfo(#[from] sampan_cluster::info::InfoError),
+    #[error(transparent)]
+    NodeLacks(#[from] sampan_types::release::NodeLacks),
     #[error("cannot {verb} {object}")]
     Write {
         verb: &'static str,

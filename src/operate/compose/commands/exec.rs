@@ -3,15 +3,13 @@
 //! Kubernetes cannot set the user, directory or environment of a command, so programs of the image do that. The user's
 //! text reaches their scripts only as arguments.
 
-use std::process::{Command, Stdio};
+use sampan_types::release::{self, Release};
 
 use super::error::{CommandError, Result};
 use super::{ContainerState, Session};
 use crate::model::Project;
 
 const IN_DIRECTORY: &str = r#"cd -- "$1" || exit 126; shift; exec "$@""#;
-/// containerd closes a command's input when its output closes, as with `cat >FILE`. This shell keeps that open until the end.
-const KEEP_OUTPUT_OPEN: &str = r#"(exec "$@"); exit $?"#;
 const AS_USER: &str = r#"user=$1 found=; shift
 case $user in "$(id -u)" | "$(id -un 2>/dev/null)" | "$(id -u):$(id -g)") exec "$@" ;; esac
 [ "$(id -u)" = 0 ] || { echo "--user needs a service that runs as root" >&2; exit 126; }
@@ -41,12 +39,11 @@ pub struct ExecOptions {
 }
 
 impl Session {
-    /// The arguments with which kubectl runs the command. `kubectl` has the flags that lead it to the cluster.
+    /// The arguments with which kubectl runs the command.
     pub async fn exec_arguments(
         &self,
         project: Option<&Project>,
         options: &ExecOptions,
-        mut kubectl: Command,
     ) -> Result<Vec<String>> {
         let ExecOptions { service, index, .. } = options;
         let mut rows = self.ps(project, std::slice::from_ref(service)).await?;
@@ -61,13 +58,9 @@ impl Session {
         let streams = if options.has_terminal { "-it" } else { "-i" };
         let mut words = [&["exec", streams][..], &target].concat();
         if options.has_input {
-            kubectl.arg("exec").args(target).args(["sh", "-c", ":"]);
-            let probe = kubectl.stdin(Stdio::null()).output();
-            if probe.is_ok_and(|probe| probe.status.success()) {
-                words.extend(["sh", "-c", KEEP_OUTPUT_OPEN, "sh"]);
-            } else {
-                self.warn("without `sh` in the image, a command that closes its output loses the rest of its input");
-            }
+            // Expires in 0.10: an older kubelet cuts off the input of a command that closes its output.
+            let node = self.admin.cluster.client.get(None, &row.node).await?;
+            release::require(&node, Release::new(0, 9))?;
         }
         words.extend(wrapped(options));
         Ok(words.into_iter().map(str::to_owned).collect())
@@ -109,7 +102,7 @@ mod tests {
             directory: Some("/usr".to_owned()),
             ..ExecOptions::default()
         };
-        let words = [vec!["sh", "-c", KEEP_OUTPUT_OPEN, "sh"], wrapped(&options)].concat();
+        let words = wrapped(&options);
         let output = std::process::Command::new(words[0])
             .args(&words[1..])
             .output()

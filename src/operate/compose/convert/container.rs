@@ -1,5 +1,7 @@
 //! Writes the container of a service.
 
+mod process;
+
 use serde_json::{Value, json};
 
 use super::context::{NamedService, quantity};
@@ -35,6 +37,8 @@ pub(super) fn build(service: NamedService, draft: &mut Draft) -> (Value, Contain
             "preStop": hook(service, "pre_stop", &service.pre_stop, &mut environment),
         },
     });
+
+    process::annotate(service, draft);
 
     let check = HealthCheck::of(service, &mut environment);
     match &check {

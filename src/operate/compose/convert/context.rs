@@ -112,6 +112,15 @@ impl<'a> Context<'a> {
         self.report.borrow_mut().refusals.insert(refusal);
     }
 
+    /// Refuses what cannot be carried out safely. A deployed project has run without it, and only gets a warning.
+    pub fn refuse_if_new(&self, path: &[&str], message: impl Display) {
+        if self.cluster().is_some_and(|cluster| cluster.has_project) {
+            self.warn(path, format!("not carried out: {message}"));
+        } else {
+            self.refuse(path, message);
+        }
+    }
+
     /// Records that an object may hold a password.
     pub fn mark_confidential(&self, object: &Value) {
         self.report
@@ -176,6 +185,19 @@ impl<'a> NamedService<'a> {
     pub fn refuse(&self, key: &[&str], message: impl Display) {
         self.context
             .refuse(&[&["services", self.name], key].concat(), message);
+    }
+
+    pub fn refuse_if_new(&self, key: &[&str], message: impl Display) {
+        self.context
+            .refuse_if_new(&[&["services", self.name], key].concat(), message);
+    }
+
+    /// Refuses a key that the project's node is too old for.
+    pub fn require_current_node(&self, key: &[&str]) {
+        let cluster = self.context.cluster();
+        if let Some(reason) = cluster.and_then(|cluster| cluster.home_is_outdated.as_ref()) {
+            self.refuse(key, reason);
+        }
     }
 
     /// Says how to run the project without this service.

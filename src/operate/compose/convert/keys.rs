@@ -2,13 +2,15 @@
 //!
 //! A key is refused if the service would be more open without it, or could not work. So is one that the table lacks.
 
-use self::Verdict::{Refuse, Warn};
+use self::Verdict::{Refuse, RefuseIfNew, Warn};
 use super::context::{Context, NamedService};
 use crate::model::BUILT;
 
 #[derive(Clone, Copy)]
 enum Verdict {
     Warn,
+    /// Earlier releases only warned of it, so a deployed project may have it.
+    RefuseIfNew,
     Refuse,
 }
 
@@ -23,31 +25,26 @@ const KEYS: &[(Verdict, &str, &str, &str)] = &[
     (Warn, "services.*.", "annotations", "they are not passed to the runtime"),
     (Warn, "services.*.", "logging", "the node stores and rotates all logs"),
     (Warn, "services.*.", "platform", "each node runs the image of its own architecture"),
-    (Warn, "services.*.", "stop_signal", "the container gets its image's STOPSIGNAL, or SIGTERM"),
-    (Warn, "services.*.", "ulimits", "the container has the limits of the node's runtime"),
-    (Warn, "services.*.", "pids_limit deploy.resources.limits.pids", "only the kubelet's pod-max-pids limits processes"),
     (Warn, "services.*.", "cpu_count cpu_percent cpu_rt_period cpu_rt_runtime cpu_shares cpuset", "only `cpus` and `cpu_quota` limit the CPU"),
-    (Warn, "services.*.", "mem_swappiness memswap_limit oom_kill_disable oom_score_adj", "the kubelet decides on swap and OOM scores"),
+    (Warn, "services.*.", "mem_swappiness oom_kill_disable oom_score_adj", "the node decides on swappiness and OOM scores"),
     (Warn, "services.*.", "blkio_config storage_opt", "the use of disks is not limited"),
     (Warn, "services.*.", "cgroup cgroup_parent", "the kubelet manages the cgroups"),
-    (Warn, "services.*.", "device_cgroup_rules", "only what `devices` lists can be opened"),
+    (RefuseIfNew, "services.*.", "device_cgroup_rules", "only what `devices` lists can be opened, unless the service is `privileged`"),
     (Warn, "services.*.", "uts", "only a service on the host's network has the host's name"),
     (Warn, "services.*.", "external_links", "a service of another project has its own names on the networks that they share"),
     (Warn, "services.*.", "isolation credential_spec", "it concerns only Windows"),
     (Warn, "services.*.", "pull_refresh_after", "`sampan compose pull` updates images"),
     (Warn, "services.*.", "mac_address networks.*", "a Pod has one interface, which the cluster sets up"),
-    (Warn, "services.*.networks.*.", "ipv4_address ipv6_address link_local_ips", "a Pod has no fixed address, so clients must use the service's name"),
+    (Warn, "services.*.networks.*.", "link_local_ips", "a Pod has no fixed address, so clients must use the service's name"),
     (Refuse, "services.*.", "use_api_socket provider models", "it needs Docker's engine"),
     (Refuse, "services.*.", "gpus deploy.resources.reservations.devices", "list the GPU under `devices`, or use `runtime: nvidia`"),
     (Refuse, "services.*.", "post_start pre_stop", "a hook runs with the user, directory and environment of its container"),
     (Refuse, "services.*.", "pre_start", "make it a service, and await that with service_completed_successfully"),
     (Warn, "services.*.deploy.", "endpoint_mode labels mode placement rollback_config update_config resources.reservations", "it concerns only Swarm"),
     (Warn, "services.*.deploy.", "restart_policy", "the kubelet decides on the delay between restarts"),
-    (Warn, "services.*.", "secrets.* configs.*", "the file belongs to root"),
     (Warn, "services.*.ports.*.", "app_protocol", "a published port passes any protocol"),
     (Warn, "services.*.volumes.*.", "consistency", "it has no effect on Linux"),
     (Warn, "services.*.volumes.*.", "bind.selinux", "files are not relabelled for SELinux"),
-    (Warn, "services.*.volumes.*.", "tmpfs.mode", "every user of the container may write there"),
     (Warn, "services.*.volumes.*.", "volume.labels", "nothing here reads Docker's labels"),
     (Refuse, "services.*.volumes.*.", "bind.recursive", "mounts below the directory are always included as they are"),
 
@@ -64,7 +61,13 @@ pub(super) fn check(context: &Context) {
         if matches!(path[..], ["services", name, ..] if context.service(name).is_none()) {
             continue;
         }
+        // A privileged container may open every device.
+        if matches!(path[..], ["services", name, "device_cgroup_rules"] if context.service(name).is_some_and(|service| service.privileged))
+        {
+            continue;
+        }
         match verdict(&key.pattern) {
+            Some((RefuseIfNew, reason)) => context.refuse_if_new(&path, reason),
             Some((Warn, reason)) => context.warn(&path, format!("ignored: {reason}")),
             Some((Refuse, reason)) => context.refuse(&path, format!("not supported: {reason}")),
             None => context.refuse(&path, "not supported"),

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
+use sampan_kubelet::docker::volume_options::VolumeOption;
+
 use super::binds::Bind;
 use super::context::{Context, NamedService};
 use super::{names, traefik, volumes};
@@ -36,6 +38,8 @@ pub(super) struct ContainerMount<'a> {
     pub propagation: Option<&'static str>,
     /// Whether it gets the image's files while it is empty.
     pub is_filled: bool,
+    /// The owner, mode and flags of a tmpfs or a secret, each as a [`VolumeOption`] reads it.
+    pub options: Vec<String>,
 }
 
 impl<'a> ContainerMount<'a> {
@@ -49,6 +53,7 @@ impl<'a> ContainerMount<'a> {
             sub_path: None,
             propagation: None,
             is_filled: false,
+            options: Vec::new(),
         }
     }
 
@@ -64,6 +69,50 @@ impl<'a> ContainerMount<'a> {
     pub fn refuse(&self, message: impl Display) {
         let (service, key, index) = self.origin;
         service.refuse(&[key, &index.to_string()], message);
+    }
+
+    fn refuse_if_new(&self, message: impl Display) {
+        let (service, key, index) = self.origin;
+        service.refuse_if_new(&[key, &index.to_string()], message);
+    }
+
+    /// Adds an option that the node carries out.
+    fn add_option(&mut self, option: String) {
+        let (service, key, index) = self.origin;
+        if VolumeOption::parse(&option).is_none() {
+            self.refuse_if_new(format!(
+                "{option} needs a number, which for a mode is octal"
+            ));
+            return;
+        }
+        service.require_current_node(&[key, &index.to_string()]);
+        self.options.push(option);
+    }
+
+    /// Adds the options of a tmpfs, as `mount` spells them. Of two for one setting, the last counts.
+    fn add_tmpfs_options(&mut self, options: &str) {
+        let mut settings = BTreeMap::new();
+        let mut ignored = Vec::new();
+        for option in options.split(',') {
+            match option.split_once('=').map_or(option, |(name, _)| name) {
+                name @ ("uid" | "gid" | "mode" | "nodev" | "noexec" | "nosuid") => {
+                    settings.insert(name.trim_start_matches("no"), option);
+                }
+                name @ ("dev" | "exec" | "suid") => {
+                    settings.remove(name);
+                }
+                "" | "defaults" | "ro" | "rw" => {}
+                _ if volumes::tmpfs_size(option).is_some() => {}
+                _ => ignored.push(option),
+            }
+        }
+
+        for option in settings.into_values() {
+            self.add_option(option.to_owned());
+        }
+        if !ignored.is_empty() {
+            self.warn(format!("ignored: {}", ignored.join(",")));
+        }
     }
 }
 
@@ -294,6 +343,15 @@ fn volume<'a>(
 
     let mut mount = ContainerMount::new((service, "volumes", index), source, &entry.target);
     mount.read_only = entry.read_only;
+    if matches!(mount.source, Source::Memory { .. }) {
+        let key = entry.source.as_deref().unwrap_or_default();
+        let volume = service.context.project.volumes.get(key);
+        if let Some(options) = volume.and_then(|volume| volume.driver_opts.get("o")) {
+            mount.add_tmpfs_options(options);
+        } else if let Some(mode) = entry.tmpfs.mode {
+            mount.add_option(format!("mode={:o}", mode & 0o7777));
+        }
+    }
     mount.is_filled = entry.kind == MountKind::Volume && !entry.volume.nocopy;
     mount.sub_path = entry.volume.subpath.clone().or(entry.image.subpath.clone());
     if mount
@@ -324,17 +382,7 @@ fn tmpfs<'a>(service: NamedService<'a>, index: usize, entry: &str) -> ContainerM
     let size = volumes::tmpfs_size(options);
     let mut mount = ContainerMount::new((service, "tmpfs", index), Source::Memory { size }, target);
     mount.read_only = options.split(',').any(|option| option == "ro");
-
-    let is_met = |option: &str| {
-        ["", "ro", "rw", "exec"].contains(&option) || volumes::tmpfs_size(option).is_some()
-    };
-    let ignored = Vec::from_iter(options.split(',').filter(|option| !is_met(option)));
-    if !ignored.is_empty() {
-        mount.warn(format!(
-            "ignored: {}; every user of the container may write and run files there",
-            ignored.join(",")
-        ));
-    }
+    mount.add_tmpfs_options(options);
     mount
 }
 
@@ -371,16 +419,24 @@ fn file<'a>(
         context.refuse(&[key, &entry.source], message);
         None
     };
-    let (bytes, mode) = match (&source.file, &source.content) {
+    let (bytes, mode, owner) = match (&source.file, &source.content) {
         _ if source.external => {
             return refuse("`external` needs Swarm; use `file` or `environment`");
         }
         (Some(path), _) => match context.facts.contents.get(path).map(Vec::as_slice) {
-            // The copy belongs to root, so the owner's permissions must hold for all.
-            Some([file]) if file.relative_path.is_empty() => (
-                file.bytes.clone(),
-                DEFAULT_FILE_MODE | ((file.mode >> 6 & 1) * 0o111),
-            ),
+            Some([file]) if file.relative_path.is_empty() => {
+                let (mode, (uid, gid)) = mode_and_owner(file);
+                let user = service.user.as_deref().unwrap_or_default();
+                let user = user.split(':').next().and_then(|id| id.parse::<u32>().ok());
+                if mode & 0o044 == 0 && user.is_some_and(|user| user != 0 && user != uid) {
+                    service.warn(
+                        &[key, &index.to_string()],
+                        format!("as under Docker, the service's user cannot read {}, which only user {uid} may", path.display()),
+                    );
+                }
+                let owner = [uid, gid].map(|id| Some(id.to_string()));
+                (file.bytes.clone(), mode, owner)
+            }
             _ => {
                 return refuse(&format!(
                     "{} must be a readable file of at most 512 KiB",
@@ -391,14 +447,21 @@ fn file<'a>(
         (None, Some(content)) => (
             content.clone().into_bytes(),
             entry.mode.unwrap_or(DEFAULT_FILE_MODE),
+            [entry.uid.clone(), entry.gid.clone()],
         ),
         (None, None) => return refuse("it has no content: is its variable set?"),
     };
-    if source.file.is_some() && entry.mode.is_some() {
-        service.warn(
-            &[key, &index.to_string(), "mode"],
-            "ignored for a `file`, as by Docker",
-        );
+    for (field, is_set) in [
+        ("mode", entry.mode.is_some()),
+        ("uid", entry.uid.is_some()),
+        ("gid", entry.gid.is_some()),
+    ] {
+        if is_set && source.file.is_some() {
+            service.warn(
+                &[key, &index.to_string(), field],
+                "ignored for a `file`, as by Docker",
+            );
+        }
     }
 
     let content = FileContent {
@@ -407,9 +470,20 @@ fn file<'a>(
         ..FileContent::default()
     };
     let target = Path::new(directory).join(entry.target.as_ref().unwrap_or(&entry.source));
-    Some(ContainerMount::new(
-        origin,
-        Source::File(content),
-        &target.to_string_lossy(),
-    ))
+    let mut mount = ContainerMount::new(origin, Source::File(content), &target.to_string_lossy());
+    for (name, id) in ["uid", "gid"].into_iter().zip(owner) {
+        if let Some(id) = id.filter(|id| !["", "0"].contains(&id.as_str())) {
+            mount.add_option(format!("{name}={id}"));
+        }
+    }
+    Some(mount)
+}
+
+/// Returns what the copy of a file gets. One that all may read is root's, so that its Pod does not depend on who saved it.
+fn mode_and_owner(file: &FileContent) -> (u32, (u32, u32)) {
+    if file.mode & DEFAULT_FILE_MODE == DEFAULT_FILE_MODE {
+        (DEFAULT_FILE_MODE | ((file.mode >> 6 & 1) * 0o111), (0, 0))
+    } else {
+        (file.mode, file.owner)
+    }
 }

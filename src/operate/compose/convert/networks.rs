@@ -206,12 +206,6 @@ fn check(context: &Context, key: &str, network: &Network) {
     } else if network.external {
         context.warn(&["networks", key, "external"], "it is taken for an ordinary bridge, which connects the projects of this cluster that name it");
     }
-    if network.internal {
-        context.warn(
-            &["networks", key, "internal"],
-            "its services cannot connect to the outside, but can still resolve outside names",
-        );
-    }
 
     for (option, value) in &network.driver_opts {
         let path = ["networks", key, "driver_opts", option];

@@ -1,8 +1,11 @@
 //! The names under which a Pod is found, and how it finds others.
 
+mod fixed;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use sampan_network::docker::DOCKER_DNS;
 use sampan_types::keys;
 use serde_json::{Value, json};
 
@@ -32,7 +35,23 @@ pub(super) fn join_networks(draft: &mut Draft) -> Option<Value> {
                 }
             }
         }
+        for (_, address) in fixed::addresses(owner).filter(|(other, _)| *other == key) {
+            let name = sampan_dns::docker::fixed_address_name(address);
+            entries.insert(format!("{id}/{name}"));
+        }
         draft.annotate(keys::DOCKER_NETWORKS, id);
+    }
+    fixed::check(owner);
+
+    if needs_cluster_dns(owner) {
+        let servers = nameservers(owner).into_iter();
+        let servers = servers.filter(|server| *server != DOCKER_RESOLVER);
+        // One item, which keeps their order.
+        let list = Vec::from_iter(servers.map(|server| server.to_string())).join(",");
+        if !list.is_empty() {
+            owner.require_current_node(&["dns"]);
+            draft.annotate(DOCKER_DNS, list);
+        }
     }
 
     let name = format!("{}--address", draft.group.name);
@@ -133,7 +152,10 @@ pub(super) fn apply_to_pod(group: &Group, spec: &mut Value) {
         .flat_map(host_aliases)
         .collect();
 
-    let nameservers = nameservers(group);
+    let mut nameservers = nameservers(owner);
+    if needs_cluster_dns(owner) {
+        nameservers.clear();
+    }
     if !nameservers.is_empty() {
         spec["dnsPolicy"] = json!("None");
     }
@@ -220,44 +242,30 @@ fn host_aliases(service: NamedService) -> Vec<Value> {
         .collect()
 }
 
-/// Returns the servers of `dns`, unless the Pod needs the cluster's DNS to find other services.
-fn nameservers(group: &Group) -> Vec<IpAddr> {
-    let owner = group.owner;
+/// Whether a service has other services to find. Cluster DNS then forwards to its `dns`, which is else its only resolver.
+fn needs_cluster_dns(service: NamedService) -> bool {
+    let shares_network = |other: NamedService| {
+        let mut keys = other.networks.keys();
+        other.name != service.name && keys.any(|key| service.networks.contains_key(key))
+    };
+    let servers = nameservers(service);
+    service.context.services().any(shares_network)
+        || networks::joined(service).any(|(_, network)| network.external)
+        || fixed::addresses(service).any(|(_, address)| servers.contains(&address))
+}
+
+/// Returns the servers of `dns`.
+fn nameservers(service: NamedService) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
-    for server in owner.dns.iter().filter(|server| !server.is_empty()) {
+    for server in service.dns.iter().filter(|server| !server.is_empty()) {
         match server.parse() {
             Ok(address) => addresses.push(address),
-            Err(_) => owner.refuse(&["dns"], "expected IP addresses"),
+            Err(_) => service.refuse(&["dns"], "expected IP addresses"),
         }
     }
 
-    let mut others = owner
-        .context
-        .services()
-        .filter(|other| other.name != owner.name);
-    if !addresses.is_empty()
-        && others.any(|other| {
-            other
-                .networks
-                .keys()
-                .any(|key| owner.networks.contains_key(key))
-        })
-    {
-        owner.warn(&["dns"], "ignored: it needs the cluster's DNS to find the other services, and that uses the node's resolvers");
-        addresses.clear();
-    }
-    if addresses
-        .first()
-        .is_some_and(|first| *first != DOCKER_RESOLVER)
-        && networks::joined(owner).any(|(_, network)| network.external)
-    {
-        owner.warn(
-            &["dns"],
-            "the services of other projects resolve only at 127.0.0.11; list it first",
-        );
-    }
     if addresses.len() > MAX_NAMESERVERS {
-        owner.warn(
+        service.warn(
             &["dns"],
             format!("only the first {MAX_NAMESERVERS} servers are used"),
         );

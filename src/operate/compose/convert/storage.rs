@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use sampan_kubelet::docker::volume_options::VOLUME_OPTIONS;
 use sampan_message::command;
 use sampan_types::keys;
 use serde_json::{Value, json};
@@ -60,6 +61,9 @@ impl<'a> Storage<'a> {
                         || volume["emptyDir"].is_object())
                 {
                     draft.annotate(keys::DOCKER_FILL_VOLUMES, name.clone());
+                }
+                for option in &mount.options {
+                    draft.annotate(VOLUME_OPTIONS, format!("{name}={option}"));
                 }
                 draft
                     .mounts

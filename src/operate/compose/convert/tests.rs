@@ -1,5 +1,6 @@
 //! Small Compose texts, and what they convert to.
 
+mod keys;
 mod networking;
 mod routes;
 mod storage;
@@ -185,9 +186,7 @@ fn a_project_past_a_limit_is_refused() {
 fn keys_without_effect_are_named_with_their_line() {
     for keys in [
         "logging: {driver: syslog}",
-        "ulimits: {nofile: 9}",
         "platform: linux/amd64",
-        "stop_signal: SIGINT",
         "cpu_shares: 9",
         "annotations: {a: b}",
         "labels: {a: b}",
@@ -195,7 +194,7 @@ fn keys_without_effect_are_named_with_their_line() {
         "build: .",
         "networks: {default: {ipv4_address: 10.0.0.2}}",
         "volumes: ['./a:/a:z']",
-        "tmpfs: ['/a:uid=1']",
+        "tmpfs: ['/a:nr_inodes=1']",
     ] {
         let key = keys.split(':').next().unwrap_or_default();
         Case::web(keys).assert_warned(&format!(":3: services.web.{key}"));

@@ -44,7 +44,7 @@ pub(super) fn source(context: &Context, key: &str, mount: &Mount) -> Option<Sour
     let names = options
         .split(',')
         .filter_map(|option| option.split('=').next());
-    let ignored = Vec::from_iter(
+    let mut ignored = Vec::from_iter(
         names.filter(|name| !["", "addr", "bind", "rbind", "ro", "rw", "size"].contains(name)),
     );
 
@@ -55,10 +55,20 @@ pub(super) fn source(context: &Context, key: &str, mount: &Mount) -> Option<Sour
         ))
     } else if kind == "tmpfs" {
         context.warn(&path, "each service gets a tmpfs of its own");
+        // Each mount reads them.
+        ignored.clear();
         Source::Memory {
             size: tmpfs_size(options),
         }
     } else if let Some(export) = nfs_export(device, options).filter(|_| kind.starts_with("nfs")) {
+        let is_protected = option(options, "sec=").is_some_and(|flavor| flavor != "sys")
+            || option(options, "xprtsec=").is_some_and(|policy| policy != "none");
+        if is_protected {
+            context.refuse_if_new(
+                &path,
+                "the export would be mounted without `sec` and `xprtsec`; mount it on the host, and use a bind mount",
+            );
+        }
         export
     } else {
         context.refuse(

@@ -41,6 +41,7 @@ pub struct Service {
     pub restart: Option<String>,
     pub post_start: Vec<Hook>,
     pub pre_stop: Vec<Hook>,
+    pub stop_signal: Option<String>,
     pub stop_grace_period: Option<Duration>,
     pub scale: Option<u32>,
     pub deploy: Deploy,
@@ -63,7 +64,11 @@ pub struct Service {
     pub cpu_quota: Option<i64>,
     pub mem_limit: Option<i64>,
     pub mem_reservation: Option<i64>,
+    /// Memory and swap together; -1 is unlimited.
+    pub memswap_limit: Option<i64>,
     pub shm_size: Option<i64>,
+    pub pids_limit: Option<i64>,
+    pub ulimits: BTreeMap<String, Ulimit>,
 
     pub network_mode: Option<String>,
     /// Empty with a `network_mode`; otherwise `default` unless the file names others.
@@ -172,6 +177,24 @@ pub struct Resources {
 pub struct ResourceAmounts {
     pub cpus: Option<f64>,
     pub memory: Option<i64>,
+    pub pids: Option<i64>,
+}
+
+/// A value of `ulimits`. A negative number is unlimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(untagged)]
+pub enum Ulimit {
+    Both(i64),
+    Pair { soft: i64, hard: i64 },
+}
+
+impl Ulimit {
+    pub fn soft_and_hard(self) -> (i64, i64) {
+        match self {
+            Self::Both(limit) => (limit, limit),
+            Self::Pair { soft, hard } => (soft, hard),
+        }
+    }
 }
 
 /// `deploy.restart_policy`, which takes precedence over `restart`.
@@ -188,6 +211,8 @@ pub struct RestartPolicy {
 #[serde(default)]
 pub struct ServiceNetwork {
     pub aliases: Vec<String>,
+    pub ipv4_address: Option<String>,
+    pub ipv6_address: Option<String>,
 }
 
 /// One published container port.
@@ -270,6 +295,7 @@ pub struct VolumeOptions {
 #[serde(default)]
 pub struct TmpfsOptions {
     pub size: Option<i64>,
+    pub mode: Option<u32>,
 }
 
 /// The options of an image mount.
@@ -298,4 +324,6 @@ pub struct FileMount {
     /// Absent for `source`. A relative path is below `/run/secrets` for a secret, and below `/` for a config.
     pub target: Option<String>,
     pub mode: Option<u32>,
+    pub uid: Option<String>,
+    pub gid: Option<String>,
 }

@@ -208,10 +208,11 @@ fn scenarios() -> Vec<(String, Value)> {
     scenarios
 }
 
-/// Adds nginx, the C library's resolver and a page that shows the client's address.
+/// Adds nginx, Perl, the C library's resolver and a page that shows the client's address.
 fn add_probes(root: &Path) {
     add_nginx(root);
     image::add_program(root, Path::new("/usr/bin/getent"));
+    image::add_program(root, Path::new("/usr/bin/perl"));
     add_script(root, "www/cgi-bin/client", "echo; echo \"$REMOTE_ADDR\"");
 }
 

@@ -29,7 +29,7 @@ steps:
       - [hostname -i, {keep: SAFE}]
       - [get gate:8080; get reader:8080, gate reader]
       - [try $LAPTOP:5000/v2/; try guest:8080, unreachable unreachable]
-      - [lookup nas.lan, unknown, {sampan: found, row: "outside names on an `internal` network"}]
+      - [lookup nas.lan, unknown]
 
   - in: vault/guest
     checks:
@@ -41,12 +41,13 @@ steps:
   - in: vault/gate
     checks:
       - [get $SAFE:8080; get $GUEST:8080; get $LAPTOP:5000/v2/, "safe guest {}"]
+      - [lookup nas.lan, found]
 
   - in: audit/reader
     checks:
       - [get safe:8080; get gate.sealed:8080, safe gate]
       - [try $LAPTOP:5000/v2/; try $GUEST:8080, unreachable unreachable]
-      - [lookup guest, unknown]
+      - [lookup guest; lookup nas.lan, unknown unknown]
 
   - in: stranger/other
     checks:

@@ -278,10 +278,9 @@ impl StartSequence {
             config: Some(config),
             sandbox_config: Some(sandbox.clone()),
         };
-        match self.context.runtime.create_container(request).await {
-            Ok(reply) => Ok(reply.container_id),
-            Err(error) => Err(self.failed(container, create_failure(text::message(&error)))),
-        }
+        let created = docker::create::container(&self.context, &self.pod, container, request);
+        let created = Box::pin(created).await;
+        created.map_err(|error| self.failed(container, create_failure(error.to_string())))
     }
 
     async fn configure(

@@ -21,7 +21,7 @@ use crate::volumes::certificate::PodCertificates;
 use crate::volumes::token::Tokens;
 use crate::volumes::{self, MountedVolumes, resolve};
 use crate::worker::disk::PodFileLock;
-use crate::{hooks, plan, strays};
+use crate::{docker, hooks, plan, strays};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use sampan_client::{DeleteOptions, Patch};
@@ -395,7 +395,9 @@ impl JobContext {
             left -= seconds;
             least = plan::MINIMUM_GRACE;
         }
-        let stopped = stop_container(&self.context, &id, left.max(least)).await;
+        let signalled =
+            docker::stop_signal::send(&self.context, &self.pod, &name, &id, left.max(least));
+        let stopped = stop_container(&self.context, &id, Box::pin(signalled).await).await;
         if let Err(error) = &stopped {
             let message = format!("error killing pod: {}", text::grpc(error));
             self.warn("FailedKillPod", message);
@@ -558,7 +560,8 @@ impl JobContext {
         };
         let node_memory = self.context.node_memory;
         let files = self.context.container_files();
-        let resources = config::container::resources(&self.pod, &container, node_memory, files);
+        let mut resources = config::container::resources(&self.pod, &container, node_memory, files);
+        docker::create::set_memory(&self.context, &self.pod, &container, &mut resources);
         let request = UpdateContainerResourcesRequest {
             container_id: id.to_owned(),
             linux: Some(resources),

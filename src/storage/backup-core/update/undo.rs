@@ -401,6 +401,48 @@ pub fn plan(
     subject: &UndoSubject,
     choice: &UpdateChoice,
 ) -> Result<Option<UndoPlan>, UndoError> {
+    let lead = lead(claims, subject, choice)?;
+    match (choice, lead.kind) {
+        (UpdateChoice::Named(_), _) => {}
+        (UpdateChoice::Last, UpdateKind::Undo) if !is_redo(lead, claims, subject) => {
+            return check_is_last(lead, live, subject).map(|()| None);
+        }
+        (UpdateChoice::Redo, UpdateKind::Update) => return Err(UndoError::NoUndo),
+        _ => check_is_last(lead, live, subject)?,
+    }
+
+    let selection = Selection::new(claims, lead, subject, choice);
+    let mut plan = UndoPlan {
+        choice: Some(choice.clone()),
+        ..UndoPlan::default()
+    };
+    for known in claims.iter().filter(|claim| !claim.has_opted_out) {
+        let ClaimRecord { claim, record, .. } = known;
+        if known.is_shared {
+            let update = selection.counterpart(record).into_iter();
+            let images = update.flat_map(|update| reverts(update, &record.images, live));
+            for (key, revert) in images.filter(|(key, _)| subject.has(key)) {
+                plan.images.entry(key).or_insert(revert);
+            }
+            plan.shared.insert(claim.clone());
+        } else if let Some(update) = selection.copy_for(known)? {
+            plan.images.extend(reverts(update, &record.images, live));
+            plan.updates.insert(claim.clone(), update.clone());
+        }
+    }
+
+    plan.images
+        .retain(|key, _| !selection.is_of_app() || subject.has(key));
+    selection.check_leaves_no_other_app(&plan, claims, live)?;
+    Ok(Some(plan))
+}
+
+/// The update that an undo takes back, as one of the volumes has recorded it.
+pub fn lead<'a>(
+    claims: &'a [ClaimRecord],
+    subject: &UndoSubject,
+    choice: &UpdateChoice,
+) -> Result<&'a Update, UndoError> {
     let covered = claims.iter().filter(|claim| !claim.has_opted_out);
     let chosen = covered.filter_map(|claim| {
         candidates(&claim.record, subject)
@@ -412,134 +454,159 @@ pub fn plan(
             .map(|update| (claim, update))
     });
     // The record of a shared claim also has the changes of other apps.
-    let (_, lead) = chosen
-        .max_by_key(|(claim, update)| {
-            (
-                !claim.is_shared,
-                !is_superseded(update, claims, subject),
-                update.time,
-            )
-        })
-        .ok_or_else(|| match choice {
-            UpdateChoice::Named(id) => UndoError::UnknownUpdate(id.clone()),
-            UpdateChoice::Last | UpdateChoice::Redo => UndoError::NoUpdate,
-        })?;
-    match (choice, lead.kind) {
-        (UpdateChoice::Named(_), _) => {}
-        (UpdateChoice::Last, UpdateKind::Undo) if !is_redo(lead, claims, subject) => {
-            return check_is_last(lead, live, subject).map(|()| None);
+    let newest = chosen.max_by_key(|(claim, update)| {
+        (
+            !claim.is_shared,
+            !is_superseded(update, claims, subject),
+            update.time,
+        )
+    });
+    match (newest, choice) {
+        (Some((_, lead)), _) => Ok(lead),
+        (None, UpdateChoice::Named(id)) => Err(UndoError::UnknownUpdate(id.clone())),
+        (None, UpdateChoice::Last | UpdateChoice::Redo) => Err(UndoError::NoUpdate),
+    }
+}
+
+/// Whether a claim would go back, but has recorded nothing of the update. That may have created it.
+pub fn lacks_update(claim: &ClaimRecord, lead: &Update, subject: &UndoSubject) -> bool {
+    !claim.has_opted_out
+        && !claim.is_shared
+        && counterpart(&candidates(&claim.record, subject), lead).is_none()
+}
+
+/// The update that an undo takes back, by which each volume's copy is chosen.
+struct Selection<'a> {
+    lead: &'a Update,
+    /// The ID of the step with which the update began, if it had several. Decided once, so that all volumes return to one instant.
+    first_step: Option<&'a String>,
+    subject: &'a UndoSubject,
+    choice: &'a UpdateChoice,
+}
+
+impl<'a> Selection<'a> {
+    fn new(
+        claims: &'a [ClaimRecord],
+        lead: &'a Update,
+        subject: &'a UndoSubject,
+        choice: &'a UpdateChoice,
+    ) -> Self {
+        let records = claims.iter().flat_map(|claim| &claim.record.updates);
+        let first_step = records
+            .filter(|update| update.id == lead.id && *choice == UpdateChoice::Last)
+            .find_map(|update| match &update.attempt {
+                Attempt::Continues(id) => Some(id),
+                Attempt::First | Attempt::Repeat => None,
+            });
+        Self {
+            lead,
+            first_step,
+            subject,
+            choice,
         }
-        (UpdateChoice::Redo, UpdateKind::Update) => return Err(UndoError::NoUndo),
-        _ => check_is_last(lead, live, subject)?,
     }
 
-    // Decided once, so that all volumes return to one instant.
-    let records = claims.iter().flat_map(|claim| &claim.record.updates);
-    let first_step = records
-        .filter(|update| update.id == lead.id && *choice == UpdateChoice::Last)
-        .find_map(|update| match &update.attempt {
-            Attempt::Continues(id) => Some(id),
-            Attempt::First | Attempt::Repeat => None,
-        });
+    fn is_of_app(&self) -> bool {
+        matches!(self.subject, UndoSubject::App(..))
+    }
 
-    let is_app = matches!(subject, UndoSubject::App(..));
-    let mut plan = UndoPlan {
-        choice: Some(choice.clone()),
-        ..UndoPlan::default()
-    };
-    let mut updated_on_shared = Vec::new();
-    for ClaimRecord {
-        claim,
-        record,
-        is_shared,
-        ..
-    } in claims.iter().filter(|claim| !claim.has_opted_out)
-    {
-        let update = counterpart(&candidates(record, subject), lead);
-        if *is_shared {
-            let images = update
-                .into_iter()
-                .flat_map(|update| reverts(update, &record.images, live));
-            for (key, revert) in images.filter(|(key, _)| subject.has(key)) {
-                plan.images.entry(key).or_insert(revert);
-            }
-            plan.shared.insert(claim.clone());
-            let changed = update.into_iter().flat_map(Update::changes);
-            updated_on_shared.extend(changed.map(|(key, _)| (claim, key)));
-            continue;
-        }
+    fn counterpart(&self, record: &'a ImageRecord) -> Option<&'a Update> {
+        counterpart(&candidates(record, self.subject), self.lead)
+    }
 
-        let missing = |reason: &str| {
-            let claim = claim.clone();
-            let reason = reason.to_owned();
-            if is_app {
-                UndoError::MissingCopy { claim, reason }
-            } else {
-                UndoError::NoSnapshot { claim, reason }
-            }
-        };
-        let Some(update) = update else {
+    /// The update whose snapshot a claim gets. `None` if the update has not reached it.
+    fn copy_for(&self, known: &'a ClaimRecord) -> Result<Option<&'a Update>, UndoError> {
+        let ClaimRecord { claim, record, .. } = known;
+        let Some(last) = self.counterpart(record) else {
+            let lead = self.lead;
             let mut changes = lead
                 .changes()
                 .filter(|(key, _)| lead.before.contains_key(*key));
-            if (is_app && lead.kind == UpdateKind::Update)
+            if (self.is_of_app() && lead.kind == UpdateKind::Update)
                 || changes.any(|(key, image)| runs(&record.images, key, image))
             {
-                return Err(missing(UNRECORDED));
+                return Err(self.missing(claim, UNRECORDED));
             }
-            continue;
+            return Ok(None);
         };
-        let first = record
-            .updates
-            .iter()
-            .find(|first| Some(&first.id) == first_step);
-        if first.is_none() && first_step.is_some() && !update.attempt.is_first() {
-            let later = &update.id;
-            return Err(missing(&format!(
-                "the new version had already run; --before {later:.8} returns to a later snapshot"
-            )));
+
+        let mut all = record.updates.iter();
+        let first = all.find(|first| Some(&first.id) == self.first_step);
+        if first.is_none() && self.first_step.is_some() && !last.attempt.is_first() {
+            let reason = format!(
+                "the new version had already run; --before {:.8} returns to a later snapshot",
+                last.id
+            );
+            return Err(self.missing(claim, &reason));
         }
-        let last = update;
         let update = first.unwrap_or(last);
         if let Some(reason) = &update.failure {
-            return Err(missing(reason));
+            return Err(self.missing(claim, reason));
         }
-        let is_far = |one: &Update, other: &Update| {
-            !matches!(choice, UpdateChoice::Named(_))
-                && one.time.duration_since(other.time).abs() > MAX_UNNAMED_SPAN
+        self.check_span(claim, update, last)?;
+        Ok(Some(update))
+    }
+
+    fn missing(&self, claim: &str, reason: &str) -> UndoError {
+        let claim = claim.to_owned();
+        let reason = reason.to_owned();
+        if self.is_of_app() {
+            UndoError::MissingCopy { claim, reason }
+        } else {
+            UndoError::NoSnapshot { claim, reason }
+        }
+    }
+
+    /// Fails if the `first` and `last` step on a claim are far from each other, or from the update of the other claims.
+    fn check_span(&self, claim: &str, first: &Update, last: &Update) -> Result<(), UndoError> {
+        let is_far = |earlier: &Update, later: &Update| {
+            !matches!(self.choice, UpdateChoice::Named(_))
+                && earlier.time.duration_since(later.time).abs() > MAX_UNNAMED_SPAN
         };
-        if is_far(update, last) {
+        if is_far(first, last) {
             return Err(UndoError::OldCopy {
-                began: update.time,
-                first: update.id.clone(),
+                began: first.time,
+                first: first.id.clone(),
                 last: last.id.clone(),
             });
         }
-        if last.id != lead.id && is_far(last, lead) {
+        if last.id != self.lead.id && is_far(last, self.lead) {
             return Err(UndoError::FarApart {
-                claim: claim.clone(),
-                id: lead.id.clone(),
+                claim: claim.to_owned(),
+                id: self.lead.id.clone(),
             });
         }
-        plan.images.extend(reverts(update, &record.images, live));
-        plan.updates.insert(claim.clone(), update.clone());
+        Ok(())
     }
 
-    plan.images.retain(|key, _| !is_app || subject.has(key));
-    // Half of a joint update would leave two versions on the migrated data.
-    for (claim, key) in updated_on_shared {
-        if live.contains_key(key)
-            && !subject.has(key)
-            && !workload::runs_once(key)
-            && !plan.images.contains_key(key)
-        {
-            return Err(UndoError::UpdatedTogether {
-                claim: claim.clone(),
-                workload: workload::of_key(key).to_owned(),
-            });
+    /// Half of a joint update would leave two versions on the migrated data of a shared claim.
+    fn check_leaves_no_other_app(
+        &self,
+        plan: &UndoPlan,
+        claims: &'a [ClaimRecord],
+        live: &Images,
+    ) -> Result<(), UndoError> {
+        let is_left = |key: &String| {
+            live.contains_key(key)
+                && !self.subject.has(key)
+                && !workload::runs_once(key)
+                && !plan.images.contains_key(key)
+        };
+        let shared = claims
+            .iter()
+            .filter(|known| plan.shared.contains(&known.claim));
+        for known in shared {
+            let update = self.counterpart(&known.record).into_iter();
+            let mut changes = update.flat_map(Update::changes);
+            if let Some((key, _)) = changes.find(|(key, _)| is_left(key)) {
+                return Err(UndoError::UpdatedTogether {
+                    claim: known.claim.clone(),
+                    workload: workload::of_key(key).to_owned(),
+                });
+            }
         }
+        Ok(())
     }
-    Ok(Some(plan))
 }
 
 /// Whether a manifest that has `name` may mean this version.

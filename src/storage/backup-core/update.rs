@@ -5,12 +5,14 @@
 //! so nothing takes one for the newest data.
 
 pub mod client;
+pub mod definition;
 pub mod gate;
 #[cfg(test)]
 mod model;
 pub mod record;
 pub mod released;
 pub mod restored;
+pub mod saved;
 #[cfg(test)]
 mod tests;
 pub mod undo;
@@ -34,6 +36,8 @@ pub use sampan_cri::image::ContainerImage;
 
 /// Ends the hexadecimal ID of an undo. Version 0.5 knows the snapshots of an undo only by that.
 const UNDO_SUFFIX: &str = "00000000";
+/// In place of an update's ID: the copy of a volume that the update has created, which is empty.
+pub const EMPTY_COPY: &str = "0";
 const MAX_MESSAGE_BYTES: usize = 1024;
 const KEEP_LAST: usize = 3;
 pub const KEEP_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);

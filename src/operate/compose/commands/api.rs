@@ -82,10 +82,11 @@ impl Session {
         items.iter().map(|item| decode(item)).collect()
     }
 
-    /// The namespace's objects of all kinds that commands remove, also those of other owners.
+    /// The namespace's objects of all kinds that commands remove, also those of other owners, and the services that are saved
+    /// for an undo.
     pub(super) async fn live_objects(&self) -> Result<Vec<Value>, Error> {
         let mut objects = Vec::new();
-        for kind in MANAGED_KINDS {
+        for kind in MANAGED_KINDS.into_iter().chain(["PodTemplate"]) {
             objects.extend(self.list(kind).await?);
         }
         Ok(objects)

@@ -1,5 +1,7 @@
 //! The snapshot of a project's volumes before `up` changes an image, and `sampan compose undo`.
 
+mod definitions;
+
 use std::sync::atomic::Ordering;
 
 use sampan_api::json::Json as _;
@@ -11,13 +13,14 @@ use sampan_volumes_backup_commands::{
     self as data, AppContents, ConfirmedUndo, Protection, RestoreRequest, UndoRequest,
 };
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::update::ContainerImage;
 use sampan_volumes_backup_core::update::record::Update;
+use sampan_volumes_backup_core::update::saved::{ProjectHistory, SavedSet, Services};
 use sampan_volumes_backup_core::update::undo::UndoPlan;
 use sampan_volumes_backup_core::update::workload::{self, Images};
+use sampan_volumes_backup_core::update::{ContainerImage, max_pause};
 use serde_json::Value;
 
-use super::api::{counterpart, is_ours, is_workload};
+use super::api::{CLAIM, counterpart, is_ours, is_workload};
 use super::error::{CommandError, Result};
 use super::facts::Survey;
 use super::lifecycle::is_stopped;
@@ -31,6 +34,10 @@ pub(super) struct PendingUpdate {
     volumes: Vec<Volume>,
     before: Images,
     after: Images,
+    /// As they were before this command wrote anything.
+    services: Services,
+    /// The claims that this command creates. A directory or a copy of Docker's volume has data from the start.
+    new_claims: Vec<ObjectKey>,
 }
 
 impl PendingUpdate {
@@ -167,15 +174,31 @@ fn inherit_undone(undone: &str, present: &str, earlier: &str) -> Vec<String> {
         .collect()
 }
 
+/// The services of an undo for which `up` goes on skipping an update that an earlier undo took back.
+fn undone_before<'a>(record: &Value, live: &[Value], plan: &'a UndoPlan) -> Vec<&'a str> {
+    let undone = record.annotation(keys::COMPOSE_UNDONE).unwrap_or_default();
+    let images = present_images(record, live);
+    let inheriting = plan.images.iter().filter(|(key, revert)| {
+        images.get(*key).is_some_and(|present| {
+            !inherit_undone(undone, &present.name, &revert.reference()).is_empty()
+        })
+    });
+    inheriting
+        .map(|(key, _)| workload::name_of(workload::of_key(key)))
+        .collect()
+}
+
 impl Session {
     /// Takes the updates out of the plan that were undone.
     pub(super) fn skip_undone(&self, plan: &mut Plan, record: &Value, live: &[Value]) {
         let undone = record.annotation(keys::COMPOSE_UNDONE).unwrap_or_default();
         let present = present_images(record, live);
+        let history = ProjectHistory::of(live);
         for planned in plan.workloads.iter_mut().chain(&mut plan.one_off) {
             if keep_undone(&mut planned.object, undone, &present) {
+                definitions::keep_restored(planned, &history);
                 self.warn(&format!(
-                    "service {} keeps its earlier image, because this update was undone; `{}` repeats it",
+                    "service {} keeps its earlier image, mounts, variables and command, because this update was undone; `{}` repeats it",
                     planned.name,
                     command!("sampan compose up --update-again")
                 ));
@@ -183,7 +206,7 @@ impl Session {
         }
     }
 
-    /// `None` unless an image changes and a volume gets a snapshot. Reports what cannot be protected, and asks on a terminal.
+    /// `None` unless an image changes and a volume gets a snapshot. Fails for what cannot be protected, unless the owner insists.
     pub(super) async fn plan_update(
         &self,
         project: &Project,
@@ -245,10 +268,18 @@ impl Session {
         if !options.dry_run {
             data::report_unprotected(&self.admin.cluster, &claims, &obstacles).await;
         }
-        Ok((is_update && !volumes.is_empty()).then_some(PendingUpdate {
+        let new_claims = plan
+            .claims
+            .iter()
+            .filter(|claim| survey.claim(&claim.name).is_none());
+        Ok((is_update && !volumes.is_empty()).then(|| PendingUpdate {
             volumes,
             before,
             after,
+            services: ProjectHistory::of(live).present,
+            new_claims: new_claims
+                .map(|claim| ObjectKey::new(&self.namespace, &claim.name))
+                .collect(),
         }))
     }
 
@@ -256,21 +287,35 @@ impl Session {
         for obstacle in obstacles {
             self.warn(&format!("this update cannot be undone: {obstacle}"));
         }
-        if obstacles.is_empty() || !options.may_ask || options.dry_run {
+        if obstacles.is_empty() || options.dry_run {
             return Ok(());
         }
-        self.confirm("Update anyway?").await
+        if options.may_ask || self.has_snapshots_before_updates().await? {
+            return self.confirm("Update anyway?").await;
+        }
+        Ok(())
+    }
+
+    /// Whether backups are set up so that an update of this project can be undone.
+    async fn has_snapshots_before_updates(&self) -> Result<bool> {
+        let volumes = self.volumes(&self.list(CLAIM).await?).await?;
+        Ok(volumes.iter().any(|volume| max_pause(volume).is_some()))
     }
 
     /// Takes the snapshot when the first workload is due for its new image. Its only Pod would stop now in any case, and does so first.
     /// No other command can withdraw the update after this.
     pub(super) async fn protect(
         &self,
-        update: PendingUpdate,
+        mut update: PendingUpdate,
         present: Option<&Value>,
         options: &UpOptions,
     ) -> Result<UpdateMarker> {
         self.withdraw_interrupted_update().await?;
+        // One that has no volume yet is empty, and needs no snapshot.
+        let (filled, _) =
+            data::protectable(&self.admin.cluster, &self.admin.tasks, &update.new_claims).await;
+        update.volumes.extend(filled);
+
         let single = present.filter(|present| has_one_pod(present));
         let mut stopping = Vec::new();
         if let Some(present) = single {
@@ -301,6 +346,8 @@ impl Session {
                 protection =
                     Some(data::protection(&self.admin.tasks, &update.volumes, &record.id).await);
             }
+            self.save(SavedSet::Update(&record.id), &update.services)
+                .await?;
             self.commit_update(&marker).await?;
             let claims = Vec::from_iter(update.volumes.iter().map(|volume| volume.claim.clone()));
             data::report_unprotected(&self.admin.cluster, &claims, &failures).await;
@@ -326,8 +373,13 @@ impl Session {
         }
     }
 
-    /// Records the images for the time that their workloads do not exist.
+    /// Records the images and the services for the time that their workloads do not exist.
     pub(super) async fn remember_images(&self, images: &Images) -> Result<()> {
+        self.remember_services().await?;
+        self.record_images(images).await
+    }
+
+    async fn record_images(&self, images: &Images) -> Result<()> {
         let lines = image_lines(images);
         self.annotate(
             "Namespace",
@@ -425,7 +477,13 @@ impl Session {
     ) -> Result<()> {
         let record = self.record().await?;
         let mut live = self.workloads().await?;
-        let images = self.record_undo(&record, &live, &confirmed.plan).await?;
+        let plan = confirmed.plan.clone();
+        // Some services may have gone back before an interruption.
+        if !confirmed.is_resumed {
+            self.remember_undo(&plan, &undone_before(&record, &live, &plan))
+                .await?;
+        }
+        let images = self.record_undo(&record, &live, &plan).await?;
         // After an interruption, nothing tells which services the undo itself has stopped.
         let starts_all = confirmed.is_resumed;
         live.retain(|workload| {
@@ -442,7 +500,10 @@ impl Session {
         };
         let mut started = Ok(());
         let start = async || {
-            started = self.remember_images(&images).await;
+            started = self.record_images(&images).await;
+            if started.is_ok() {
+                started = self.remember_restored(&plan).await;
+            }
             if started.is_ok() && (starts_all || !live.is_empty()) {
                 let services = self.start_services(project, &options).await;
                 started = services.map_err(after_exchange);

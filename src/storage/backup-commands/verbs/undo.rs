@@ -1,10 +1,12 @@
-//! `sampan undo` and `sampan compose undo`: a restore from the copies before an update, which also sets the images that they record.
+//! `sampan undo` and `sampan compose undo`: a restore from the copies before an update, which also sets the images that they record,
+//! with the mounts, variables and commands of that time.
 //!
 //! The volumes are held from before their data changes until no Pod of the undone version is left, so neither version ever starts
 //! on the other's data.
 
 pub(crate) mod backup;
 mod decision;
+mod earlier;
 mod images;
 #[cfg(test)]
 mod model;

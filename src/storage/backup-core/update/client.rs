@@ -228,7 +228,7 @@ fn started(pod: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// A workload's revisions, the oldest first.
-fn revisions<'a>(name: &str, objects: &'a [Value]) -> Vec<&'a Value> {
+pub fn revisions<'a>(name: &str, objects: &'a [Value]) -> Vec<&'a Value> {
     let number = |revision: &Value| {
         revision["revision"].as_i64().or_else(|| {
             revision

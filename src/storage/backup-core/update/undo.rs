@@ -4,18 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_message::{Command, Title, command};
-use sampan_types::app::App;
+use sampan_types::app::{App, workload_of};
 use sampan_types::keys::BACKUP_BEFORE_UPDATES;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ContainerImage;
+use super::definition::Definition;
 use super::record::{Attempt, ImageRecord, Update, UpdateKind, runs};
 use super::workload::{self, Images};
 
 /// If the steps of one update are further apart, as on the replicas of a StatefulSet, the owner has to name the copy. So no undo
 /// goes back for weeks by default. This is all that dates decide.
 const MAX_UNNAMED_SPAN: SignedDuration = SignedDuration::from_hours(24);
+/// On a workload: the ID of the update that an undo has taken back.
+const UNDONE: &str = "sampan.io/undone-update";
 const UNRECORDED: &str = "its node has recorded none";
 
 /// Whose update is undone, within a namespace.
@@ -142,6 +145,10 @@ pub enum UndoError {
         "that snapshot is from before an update of {workload}, which would keep its new image; use `{undo}`"
     )]
     OfOtherWorkload { workload: String, undo: Command },
+    #[error(
+        "before the update, {workload} used {object}, which no longer exists; create or restore that first"
+    )]
+    ObjectGone { workload: String, object: String },
     #[error("{0} would repeat the update; first revert the image there")]
     ForeignOwner(String),
     #[error("{workload} is paused; first run `{command}`")]
@@ -252,6 +259,18 @@ pub struct UndoPlan {
     /// What the owner has asked for. Versions before 0.7 stored none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub choice: Option<UpdateChoice>,
+    /// By `KIND/NAME`: the mounts, variables and commands that return with the images.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub definitions: BTreeMap<String, Definition>,
+    /// The ID under which a Compose project has saved the Secrets of those definitions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub saved_for: Option<String>,
+    /// Those claims of `updates` that the update has created. They become empty.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub created: BTreeSet<String>,
+    /// A disk has no space for a second copy of a volume, so its unchanged files are reused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reuses_files: bool,
 }
 
 impl UndoPlan {
@@ -343,6 +362,22 @@ impl UndoPlan {
         workload::set_images(object, |key, _| {
             self.images.get(key).map(ImageRevert::reference)
         })
+    }
+
+    /// Like [`Self::revert`], with the definition too. A Pod has only its images changed, because admission has added to the rest.
+    pub fn revert_whole(&self, object: &mut Value) -> bool {
+        let had_other_images = self.revert(object);
+        let definition = self.definitions.get(&workload_of(object));
+        let definition = definition.filter(|_| object["kind"] != "Pod");
+        definition.is_some_and(|earlier| workload::set_definition(object, earlier))
+            || had_other_images
+    }
+
+    /// Annotates a workload for the manifests directory and for HelmCharts, which then do not apply the update again.
+    pub fn mark_undone(&self, object: &mut Value) {
+        if !workload::is_of_project(object) && self.reverts_workload(&workload_of(object)) {
+            object["metadata"]["annotations"][UNDONE] = format!("{:.8}", self.id()).into();
+        }
     }
 }
 

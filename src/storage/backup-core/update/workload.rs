@@ -9,6 +9,7 @@ use sampan_util::text::{bounded, shell_word};
 use serde_json::Value;
 
 use super::ContainerImage;
+use super::definition::Definition;
 
 /// The kinds of workloads, each before those that it makes.
 pub const KINDS: [&str; 7] = [
@@ -31,6 +32,11 @@ pub fn of_key(key: &str) -> &str {
     key.rsplit_once('/').unwrap_or_default().0
 }
 
+/// The `NAME` in a `KIND/NAME`.
+pub fn name_of(workload: &str) -> &str {
+    workload.split_once('/').unwrap_or_default().1
+}
+
 /// Whether a key of [`Images`] is of a Job or a bare Pod, as migrations are.
 pub(crate) fn runs_once(key: &str) -> bool {
     key.starts_with("Job/") || key.starts_with("Pod/")
@@ -50,6 +56,25 @@ fn spec_pointer(object: &Value) -> &'static str {
 
 pub(crate) fn pod_spec(object: &Value) -> &Value {
     object.pointer(spec_pointer(object)).unwrap_or(&Value::Null)
+}
+
+fn template_pointer(object: &Value) -> &'static str {
+    spec_pointer(object)
+        .strip_suffix("/spec")
+        .unwrap_or_default()
+}
+
+/// The Pod template of a workload, or the Pod itself.
+pub fn template(object: &Value) -> &Value {
+    object
+        .pointer(template_pointer(object))
+        .unwrap_or(&Value::Null)
+}
+
+/// Returns whether the workload had other mounts, variables or commands.
+pub fn set_definition(object: &mut Value, definition: &Definition) -> bool {
+    let template = object.pointer_mut(template_pointer(object));
+    template.is_some_and(|template| definition.apply(template))
 }
 
 /// The images that these Pods or workloads name.

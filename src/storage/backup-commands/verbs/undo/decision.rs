@@ -1,6 +1,6 @@
 //! Decides what an undo does, or why it refuses. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use sampan_api::json::Json as _;
@@ -9,13 +9,15 @@ use sampan_types::app::{App, workload_of};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::apps::AppContents;
 use sampan_volumes_backup_core::update::client::{self, TagState};
-use sampan_volumes_backup_core::update::record::UpdateKind;
+use sampan_volumes_backup_core::update::record::{Update, UpdateKind};
+use sampan_volumes_backup_core::update::saved::ProjectHistory;
 use sampan_volumes_backup_core::update::undo::{
     self, ClaimRecord, UndoError, UndoPlan, UndoSubject, UpdateChoice, is_named,
 };
 use sampan_volumes_backup_core::update::workload::{self, Images, is_top};
 use serde_json::Value;
 
+use super::earlier::{EarlierState, Unrecorded};
 use super::request::UndoRequest;
 use super::sharing::Sharing;
 use super::{question, workloads};
@@ -35,6 +37,12 @@ pub(super) struct UndoFacts {
     pub(super) sharing: Sharing,
     pub(super) app: Option<AppContents>,
     pub(super) dead_nodes: BTreeSet<String>,
+    /// When each of the subject's claims was created, in seconds since 1970.
+    pub(super) claims_created: BTreeMap<String, i64>,
+    /// The `KIND/NAME` of the namespace's claims, Secrets and ConfigMaps.
+    pub(super) existing: BTreeSet<String>,
+    /// Empty outside Compose.
+    pub(super) history: ProjectHistory,
 }
 
 pub(super) enum Decision {
@@ -76,7 +84,7 @@ impl UndoFacts {
     }
 }
 
-/// Those of a namespace's claims that the subject's undo is about.
+/// Those of a namespace's claims that the subject's undo is about. `objects` include the revisions.
 pub(super) fn claims_of_subject(
     request: &UndoRequest,
     mut claims: Vec<PersistentVolumeClaim>,
@@ -87,6 +95,14 @@ pub(super) fn claims_of_subject(
         namespace: request.namespace.clone(),
     };
     let mut tops = objects.iter().filter(|object| is_top(object));
+    // A redo needs the claims that an undo has set aside, and that nothing mounts since.
+    let was_own = |claim: &str| {
+        let mut users = objects
+            .iter()
+            .filter(|object| workload::uses_claim(object, claim));
+        !users.clone().any(is_top)
+            && users.any(|user| request.subject.has(&format!("{}/", workload_of(user))))
+    };
     let mut keep = |is_own: &dyn Fn(&str) -> bool| {
         claims.retain(|claim| claim.metadata.name.as_deref().is_some_and(is_own))
     };
@@ -97,6 +113,7 @@ pub(super) fn claims_of_subject(
             keep(&|claim| {
                 own.iter()
                     .any(|object| workload::writes_to_claim(object, claim))
+                    || was_own(claim)
             });
             Some(UndoError::AppWithoutVolume {
                 app: app.to_string(),
@@ -114,7 +131,7 @@ pub(super) fn claims_of_subject(
             if workload::is_of_project(object) {
                 return Err(UndoError::ComposeService(object.name().to_owned()));
             }
-            keep(&|claim| workload::uses_claim(object, claim));
+            keep(&|claim| workload::uses_claim(object, claim) || was_own(claim));
             Some(UndoError::WorkloadWithoutClaim {
                 workload: name.clone(),
                 rollback: workload::rollback_advice(&[object]),
@@ -129,13 +146,7 @@ pub(super) fn claims_of_subject(
 }
 
 pub(super) fn decide(request: &UndoRequest, facts: &UndoFacts) -> Result<Decision, UndoError> {
-    let planned = undo::plan(
-        &facts.records,
-        &facts.live_images(),
-        &request.subject,
-        &request.choice,
-    )?;
-    let Some(mut plan) = planned else {
+    let Some((mut plan, records)) = plan_whole(request, facts)? else {
         return undone_already(request, facts);
     };
 
@@ -153,7 +164,7 @@ pub(super) fn decide(request: &UndoRequest, facts: &UndoFacts) -> Result<Decisio
     plan.left_out.clone_from(&facts.excluded);
     if let Some(app) = &facts.app {
         if request.is_strict {
-            plan.check_covers(&facts.records, &app.written)?;
+            plan.check_covers(&records, &app.written)?;
         }
         let is_outside = |name: &&String| facts.records.iter().all(|known| known.claim != **name);
         plan.left_out
@@ -165,6 +176,57 @@ pub(super) fn decide(request: &UndoRequest, facts: &UndoFacts) -> Result<Decisio
     let warnings = check_is_last(request, &plan, &facts.with_revisions)?;
     check_reported_images(request, &plan, &facts.with_revisions)?;
     Ok(Decision::Undo { plan, warnings })
+}
+
+/// Plans the data, the images and the definitions. Also returns the records, without those of the claims that the earlier version
+/// does not know.
+fn plan_whole(
+    request: &UndoRequest,
+    facts: &UndoFacts,
+) -> Result<Option<(UndoPlan, Vec<ClaimRecord>)>, UndoError> {
+    let UndoRequest {
+        subject, choice, ..
+    } = request;
+    let live = facts.live_images();
+    let lead = undo::lead(&facts.records, subject, choice)?;
+    let (unrecorded, mut records): (Vec<_>, Vec<_>) = facts
+        .records
+        .iter()
+        .cloned()
+        .partition(|known| undo::lacks_update(known, lead, subject));
+    let Some(mut plan) = undo::plan(&records, &live, subject, choice)? else {
+        return Ok(None);
+    };
+
+    let first = plan.updates.values().min_by_key(|update| update.time);
+    let origin = first.unwrap_or(lead).clone();
+    let earlier = EarlierState::find(&plan, &origin, facts);
+    earlier.check_can_start(facts)?;
+    for known in unrecorded {
+        let claim = &known.claim;
+        let created_at = facts.claims_created.get(claim).copied().unwrap_or(0);
+        // A directory of the host may have had the owner's files before it got its claim.
+        let mut volumes = facts.volumes.iter();
+        let began_empty = volumes.any(|volume| volume.claim.name == *claim && !volume.is_static);
+        match earlier.classify(claim, created_at, &facts.objects) {
+            Unrecorded::Created if began_empty && origin.kind == UpdateKind::Update => {
+                let update = Update {
+                    is_live: false,
+                    ..origin.clone()
+                };
+                plan.updates.insert(claim.clone(), update);
+                plan.created.insert(claim.clone());
+            }
+            Unrecorded::Created | Unrecorded::Unrelated => {}
+            Unrecorded::Needed => records.push(known),
+        }
+    }
+    // Fails if one of those needs a snapshot.
+    undo::plan(&records, &live, subject, choice)?;
+
+    plan.saved_for = earlier.services.map(|_| origin.id.clone());
+    plan.definitions = earlier.definitions;
+    Ok(Some((plan, records)))
 }
 
 fn undone_already(request: &UndoRequest, facts: &UndoFacts) -> Result<Decision, UndoError> {

@@ -1,10 +1,14 @@
 //! Gathers the facts of an undo. It changes nothing.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use sampan_api::json::Json as _;
 use sampan_client::{ListParams, ObjectKey};
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::update::has_opted_out;
-use sampan_volumes_backup_core::update::undo::{ClaimRecord, UpdateChoice};
+use sampan_volumes_backup_core::update::saved::ProjectHistory;
+use sampan_volumes_backup_core::update::undo::{ClaimRecord, UndoSubject, UpdateChoice};
 use sampan_volumes_backup_core::workloads;
 use sampan_volumes_backup_repository::blocking;
 
@@ -19,7 +23,7 @@ pub(super) async fn claims_of_subject(
     cluster: &Cluster,
     request: &UndoRequest,
 ) -> anyhow::Result<Vec<PersistentVolumeClaim>> {
-    let objects = cluster.workloads(&request.namespace).await?;
+    let objects = workloads::list_with_revisions(&cluster.client, &request.namespace).await?;
     let claims = cluster
         .client
         .list(Some(&request.namespace), &ListParams::default())
@@ -77,7 +81,18 @@ pub(super) async fn observe_undo(
     }
 
     let mut apps = cluster.apps(&request.namespace).await?.into_iter();
+    let created_at = |claim: &PersistentVolumeClaim| {
+        let time = claim.metadata.creation_timestamp.as_ref()?;
+        Some((key_of(claim).name, time.0.as_second()))
+    };
+    let mut history = ProjectHistory::default();
+    if request.subject == UndoSubject::Project {
+        history = ProjectHistory::load(&cluster.client, &request.namespace).await?;
+    }
     let mut facts = UndoFacts {
+        claims_created: claims.iter().filter_map(created_at).collect(),
+        existing: existing_objects(cluster, &request.namespace).await?,
+        history,
         with_revisions: workloads::list_with_revisions(&cluster.client, &request.namespace).await?,
         app: apps.find(|app| app.is_subject(&request.subject)),
         dead_nodes: cluster.nodes_not_ready().await?,
@@ -94,6 +109,17 @@ pub(super) async fn observe_undo(
         ));
     }
     Ok(facts)
+}
+
+/// The `KIND/NAME` of all that a Pod can mount, or read variables from.
+async fn existing_objects(cluster: &Cluster, namespace: &str) -> anyhow::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for kind in ["PersistentVolumeClaim", "Secret", "ConfigMap"] {
+        let params = ListParams::metadata_only();
+        let all = workloads::list_kind(&cluster.client, kind, namespace, &params).await?;
+        names.extend(all.iter().map(|object| format!("{kind}/{}", object.name())));
+    }
+    Ok(names)
 }
 
 /// Data that has come from a snapshot of version 0.6 has no record, but the repository has its copies.

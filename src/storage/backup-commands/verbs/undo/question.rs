@@ -7,7 +7,9 @@ use sampan_message::{Title, command};
 use sampan_types::app::workload_of;
 use sampan_util::text::is_unprintable;
 use sampan_volumes_backup_core::update::ContainerImage;
+use sampan_volumes_backup_core::update::definition::Definition;
 use sampan_volumes_backup_core::update::record::{Attempt, UpdateKind};
+use sampan_volumes_backup_core::update::saved::{SavedService, SavedSet};
 use sampan_volumes_backup_core::update::undo::{
     ClaimRecord, UndoPlan, UndoSubject, UpdateChoice, candidates, is_redo,
 };
@@ -87,6 +89,7 @@ pub(super) fn render(request: &UndoRequest, steps: &[UndoStep], facts: &UndoFact
             short_name(&revert.from)
         ));
     }
+    lines.extend(definitions(plan, facts));
 
     let name_of = |claim: &String| match app.and_then(|app| app.claims.get(claim)) {
         Some(title) if title != claim => title.clone(),
@@ -98,6 +101,13 @@ pub(super) fn render(request: &UndoRequest, steps: &[UndoStep], facts: &UndoFact
             notes.insert(format!("The data of {} stays as it is.", name_of(claim)));
             continue;
         };
+        if plan.created.contains(claim) {
+            lines.push(format!(
+                "  {}: empty, because the update has created it",
+                name_of(claim)
+            ));
+            continue;
+        }
         let age = SignedDuration::from_secs(
             Timestamp::now()
                 .duration_since(update.time)
@@ -113,6 +123,10 @@ pub(super) fn render(request: &UndoRequest, steps: &[UndoStep], facts: &UndoFact
             && !objects
                 .iter()
                 .any(|object| workload::uses_claim(object, claim))
+            && !plan
+                .definitions
+                .values()
+                .any(|earlier| earlier.mounts_claim(claim))
         {
             notes.insert(format!("Nothing mounts {} now. If the earlier version needs it, deploy that version's file again after this.", name_of(claim)));
         }
@@ -151,6 +165,14 @@ pub(super) fn render(request: &UndoRequest, steps: &[UndoStep], facts: &UndoFact
         let name = workload_of(object);
         if plan.revert(&mut object.clone()) {
             notes.extend(workload::advice(object).map(|advice| format!("{advice}.")));
+            if object["kind"] != "Pod" && !plan.definitions.contains_key(&name) {
+                notes.insert(format!(
+                    "{name} has no revision from before the update, so it keeps its present mounts, variables and command."
+                ));
+            }
+            if plan.saved_for.is_none() {
+                notes.insert("Secrets and ConfigMaps stay as they are.".to_owned());
+            }
             if !workload::is_of_project(object) {
                 notes.insert(format!(
                     "{name} is pinned to that version, and no longer pulls it at each start."
@@ -176,6 +198,39 @@ pub(super) fn render(request: &UndoRequest, steps: &[UndoStep], facts: &UndoFact
     }
     lines.push("Continue?".to_owned());
     Vec::from_iter(lines.iter().map(|line| line.replace(is_unprintable, " "))).join("\n")
+}
+
+/// A line for each container whose mounts, variables or command change.
+fn definitions(plan: &UndoPlan, facts: &UndoFacts) -> Vec<String> {
+    let saved = plan.saved_for.as_deref();
+    let saved = saved.and_then(|id| facts.history.set(SavedSet::Update(id)));
+    let mut lines = Vec::new();
+    for (name, earlier) in &plan.definitions {
+        let service = workload::name_of(name);
+        let mut tops = facts.objects.iter().filter(|object| is_top(object));
+        let deployed = tops.find(|object| workload_of(object) == *name);
+        let deployed = deployed.map(|object| SavedService {
+            template: workload::template(object).clone(),
+            ..SavedService::default()
+        });
+        let Some(present) = facts.history.present.get(service).or(deployed.as_ref()) else {
+            continue;
+        };
+
+        let secrets = &saved
+            .and_then(|all| all.get(service))
+            .unwrap_or(present)
+            .secrets;
+        let changes = earlier.changes(
+            secrets,
+            &Definition::of(&present.template),
+            &present.secrets,
+        );
+        for (container, changed) in changes {
+            lines.push(format!("  {name}/{container}: {}", changed.join("; ")));
+        }
+    }
+    lines
 }
 
 /// What the undo leaves as it is, and whom else it may hit.

@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::Context as _;
 use sampan_client::ObjectKey;
 use sampan_message::{Style, Title, command};
+use sampan_types::release::{self, Release};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Source;
+use sampan_volumes_backup_core::update::EMPTY_COPY;
 use sampan_volumes_backup_core::update::record::Update;
-use sampan_volumes_backup_core::update::undo::UndoPlan;
+use sampan_volumes_backup_core::update::saved::{ProjectHistory, SavedSet, save_services};
+use sampan_volumes_backup_core::update::undo::{UndoPlan, UndoSubject};
 
 use super::UndoRequest;
 use super::backup::back_up_cluster;
@@ -17,6 +20,7 @@ use super::steps::UndoStep;
 use super::workloads::revert_workloads;
 use crate::parts::hold::Hold;
 use crate::parts::hold::pods::Jobs;
+use crate::parts::node::ready_node;
 use crate::parts::operation::Runner;
 use crate::parts::replace::{Download, Prepared, dead_nodes, exchange_directory, prepare};
 use crate::parts::stop::stop_pods;
@@ -86,7 +90,14 @@ impl<F> UndoRunner<'_, F> {
 
     async fn source(&self, claim: &str, update: &Update) -> anyhow::Result<(Volume, Source)> {
         let volume = self.admin.cluster.volume_of(&self.key(claim)).await?;
-        Ok((volume, Source::BeforeUpdate(update.id.clone())))
+        Ok((volume, self.copy_of(claim, update)))
+    }
+
+    fn copy_of(&self, claim: &str, update: &Update) -> Source {
+        if self.plan.created.contains(claim) {
+            return Source::BeforeUpdate(EMPTY_COPY.to_owned());
+        }
+        Source::BeforeUpdate(update.id.clone())
     }
 
     async fn reach_nodes(&self) -> anyhow::Result<()> {
@@ -94,6 +105,12 @@ impl<F> UndoRunner<'_, F> {
         let mut sources = Vec::new();
         for (claim, update) in &self.plan.updates {
             sources.push(self.source(claim, update).await?);
+        }
+        for claim in &self.plan.created {
+            let cluster = &self.admin.cluster;
+            let volume = cluster.volume_of(&self.key(claim)).await?;
+            let node = ready_node(&cluster.client, &volume.node).await?;
+            release::require(&node, Release::new(0, 9))?;
         }
         // An undo can do without none of its nodes, so this fails for a dead one.
         dead_nodes(tasks, &sources).await?;
@@ -135,10 +152,20 @@ impl<F> UndoRunner<'_, F> {
     }
 
     async fn copy_for_redo(&self, claims: &[String]) -> anyhow::Result<()> {
-        let Admin { tasks, dialog, .. } = self.admin;
+        let Admin {
+            cluster,
+            tasks,
+            dialog,
+            ..
+        } = self.admin;
         let images = self.plan.images.iter();
         let after = images.map(|(key, revert)| (key.clone(), revert.to.clone()));
         let pending = Update::pending_undo(after.collect());
+        if self.request.subject == UndoSubject::Project {
+            let (client, namespace) = (&cluster.client, &self.request.namespace);
+            let present = ProjectHistory::load(client, namespace).await?.present;
+            save_services(client, namespace, SavedSet::Update(&pending.id), &present).await?;
+        }
         for failure in snapshot_update(tasks, &self.volumes(claims).await?, &pending).await? {
             let question = format!(
                 "The present data is set aside, but --redo cannot return to it, because {failure}. Continue?"
@@ -158,7 +185,7 @@ impl<F> UndoRunner<'_, F> {
             .downloads
             .remove(claim)
             .context("nothing was fetched")?;
-        let source = Source::BeforeUpdate(update.id.clone());
+        let source = self.copy_of(claim, update);
         let installed = exchange_directory(self.admin, hold, download, &source, None).await?;
         if let Some(path) = installed.replaced {
             self.admin.dialog.note(&format!(

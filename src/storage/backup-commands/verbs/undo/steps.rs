@@ -147,10 +147,11 @@ fn exchange(undo: &UndoPlan, claims: &[String], situation: &Situation<'_>) -> Ve
         let updates = undo.updates.iter();
         updates.map(move |(claim, update)| step(claim.clone(), Box::new(update.clone())))
     };
-    // A static volume's download goes into the volume, where no Pod may tamper with it.
-    let stops_first = claims
-        .iter()
-        .any(|claim| situation.static_claims.contains(claim));
+    // A static volume's download goes into the volume, where no Pod may tamper with it. Nor may one change a file that is reused.
+    let stops_first = undo.reuses_files
+        || claims
+            .iter()
+            .any(|claim| situation.static_claims.contains(claim));
     let stop = || UndoStep::Stop(claims.to_vec());
 
     let mut steps = Vec::from_iter(is_new.then_some(UndoStep::PullImages));

@@ -1,4 +1,4 @@
-//! Gives workloads their earlier images, and ends the Pods that have the new ones.
+//! Gives workloads their earlier images and definitions, and ends the Pods that have the new ones.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use sampan_message::Untrusted;
 use sampan_types::app::{App, AppKind, workload_of};
 use sampan_types::backup::PROTECTED;
 use sampan_util::text::bounded;
+use sampan_volumes_backup_core::update::saved::{ProjectHistory, SavedSet, restore_secrets};
 use sampan_volumes_backup_core::update::undo::{UndoError, UndoPlan, UndoSubject};
 use sampan_volumes_backup_core::update::workload::{self, KINDS, is_top};
 use sampan_volumes_backup_core::workloads::target;
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 use crate::{Cluster, Dialog};
 
 const MANAGER: &str = "sampan-undo";
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const MAX_OWNER_BYTES: usize = 320;
 const TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,6 +46,7 @@ pub(super) fn prepare(
             let had_images = !plan.images.is_empty();
             plan.images
                 .retain(|key, _| workload::of_key(key) != workload_of(object));
+            plan.definitions.remove(&workload_of(object));
             let app = App::of(object);
             if had_images
                 && plan.images.is_empty()
@@ -59,7 +62,7 @@ pub(super) fn prepare(
     }
 
     for mut object in objects.iter().cloned() {
-        if !plan.revert(&mut object) {
+        if !plan.revert_whole(&mut object) {
             continue;
         }
         if let Some(owner) = object
@@ -127,21 +130,55 @@ fn suspended_copy(mut job: Value) -> Value {
 /// What has to happen to an object before the volumes are released.
 enum Step {
     Patch(Value),
+    Replace(Value),
     /// Sets its `managedFields`.
     Disown(Vec<Value>),
     Delete,
     Wait,
 }
 
-/// Gives up the fields that the undo has set. Otherwise the next server-side apply, as by Helm 4, fails with a conflict.
+/// Hands the fields that the undo has set to the tool that applies the workload. Otherwise its next server-side apply, as by Helm 4,
+/// would fail with a conflict, or leave the earlier mounts beside its own.
 fn disown(object: &Value) -> Option<Step> {
-    let all = object.list("metadata.managedFields");
-    let others = Vec::from_iter(
-        all.iter()
-            .filter(|entry| entry["manager"] != MANAGER)
-            .cloned(),
-    );
-    (!others.is_empty() && others.len() < all.len()).then_some(Step::Disown(others))
+    let all = object.list("metadata.managedFields").iter().cloned();
+    let (own, mut others): (Vec<_>, Vec<_>) = all.partition(|entry| entry["manager"] == MANAGER);
+    if own.is_empty() || others.is_empty() {
+        return None;
+    }
+    let applier = others.iter_mut().find(|entry| {
+        let spec = entry.at("fieldsV1.f:spec");
+        entry["operation"] == "Apply" && (spec.has("f:template") || spec.has("f:jobTemplate"))
+    });
+    if let Some(applier) = applier {
+        for entry in &own {
+            add_fields(
+                &mut applier["fieldsV1"]["f:spec"],
+                entry.at("fieldsV1.f:spec"),
+            );
+        }
+    }
+    Some(Step::Disown(others))
+}
+
+fn add_fields(set: &mut Value, added: &Value) {
+    for (key, inner) in added.as_object().into_iter().flatten() {
+        if set[key].is_null() {
+            set[key] = json!({});
+        }
+        add_fields(&mut set[key], inner);
+    }
+}
+
+/// A workload as the undo leaves it. `kubectl apply` removes only what its annotation lists, so that goes back too.
+fn undone(plan: &UndoPlan, mut reverted: Value) -> Value {
+    let applied = reverted.annotation(LAST_APPLIED);
+    if let Some(mut applied) = applied.and_then(|text| text.parse::<Value>().ok())
+        && plan.revert_whole(&mut applied)
+    {
+        reverted["metadata"]["annotations"][LAST_APPLIED] = format!("{applied}\n").into();
+    }
+    plan.mark_undone(&mut reverted);
+    reverted
 }
 
 fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
@@ -153,7 +190,12 @@ fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
     let is_unobserved = object["kind"] != "Pod"
         && observed.is_some_and(|seen| seen < object.int("metadata.generation"));
     let mut reverted = object.clone();
-    if !plan.revert(&mut reverted) {
+    let lacks_mounts = object["kind"] == "Pod"
+        && plan
+            .definitions
+            .get(&name)
+            .is_some_and(|earlier| !earlier.is_mounted_in(object));
+    if !plan.revert_whole(&mut reverted) && !lacks_mounts {
         return disown(object).or(is_unobserved.then_some(Step::Wait));
     }
 
@@ -169,7 +211,7 @@ fn next_step(plan: &UndoPlan, object: &Value) -> Option<Step> {
             Some(Step::Patch(json!({"replicas": 0})))
         }
         "ReplicaSet" if !is_top(object) => is_unobserved.then_some(Step::Wait),
-        _ => Some(Step::Patch(reverted["spec"].take())),
+        _ => Some(Step::Replace(undone(plan, reverted))),
     }
 }
 
@@ -181,6 +223,9 @@ pub(super) async fn revert_workloads(
     plan: &UndoPlan,
 ) -> anyhow::Result<()> {
     dialog.phase("bringing back the images");
+    if let Some(id) = &plan.saved_for {
+        revert_secrets(cluster, namespace, plan, id).await?;
+    }
     let began = Instant::now();
     loop {
         let mut unsettled = None;
@@ -231,6 +276,26 @@ pub(super) async fn revert_workloads(
     Ok(())
 }
 
+/// Gives a Compose project's services the Secrets that were saved under this ID.
+async fn revert_secrets(
+    cluster: &Cluster,
+    namespace: &str,
+    plan: &UndoPlan,
+    id: &str,
+) -> anyhow::Result<()> {
+    let history = ProjectHistory::load(&cluster.client, namespace).await?;
+    let saved = history.set(SavedSet::Update(id));
+    let objects = cluster.workloads(namespace).await?;
+    for object in objects.iter().filter(|object| is_top(object)) {
+        if plan.definitions.contains_key(&workload_of(object))
+            && let Some(service) = saved.and_then(|all| all.get(object.name()))
+        {
+            restore_secrets(&cluster.client, object, &service.secrets).await?;
+        }
+    }
+    Ok(())
+}
+
 /// An object that has changed meanwhile is left to the next round.
 async fn take_step(client: &Client, object: &Value, step: Step) -> anyhow::Result<()> {
     let target = target(object.text("kind"), object.namespace(), Some(object.name()))?;
@@ -243,6 +308,10 @@ async fn take_step(client: &Client, object: &Value, step: Step) -> anyhow::Resul
                 .patch_raw(&target, &patch)
                 .await
                 .map(drop)
+        }
+        Step::Replace(reverted) => {
+            let client = client.with_field_manager(MANAGER);
+            client.update_raw(&target, reverted).await.map(drop)
         }
         Step::Disown(others) => {
             let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion"), "managedFields": others});

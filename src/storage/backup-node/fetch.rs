@@ -311,6 +311,19 @@ impl Directory {
         Ok(())
     }
 
+    /// Like [`Self::fetch`], for a volume without files. Returns the empty directory, which the caller may fill.
+    pub(super) fn fetch_empty(&self, id: &str) -> anyhow::Result<PathBuf> {
+        sampan_util::fstab::check_volume(&self.path)?;
+        let incoming = self.work("incoming");
+        unless_gone(fs::remove_dir_all(&incoming))?;
+        create_private_dir(&incoming.join(checked(id)?))?;
+
+        self.check_renames(Path::new(""))?;
+        let data = incoming.join(id).join(DATA);
+        directory::create(&data)?;
+        Ok(data)
+    }
+
     /// Lets a download be installed under another ID.
     pub(super) fn rename_fetched(&self, snapshot_id: &str, id: &str) -> anyhow::Result<()> {
         let renamed = self.work("incoming").join(checked(id)?);
@@ -390,7 +403,7 @@ pub fn relative_path(text: &str) -> anyhow::Result<String> {
 }
 
 /// restic takes a pattern.
-fn include_argument(path: &str) -> String {
+pub(crate) fn include_argument(path: &str) -> String {
     let escaped = path.chars().flat_map(|letter| {
         "\\*?[]"
             .contains(letter)

@@ -2,7 +2,9 @@
 //!
 //! A copy lies beside its volume. Its record in the agent directory is written first, and calls it incomplete until it is durable.
 
-use std::fs::{self, File};
+mod direct;
+
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,7 +19,7 @@ use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::update::record::Update;
 use sampan_volumes_backup_core::{DATA, Volume, tag};
 use sampan_volumes_backup_repository::control::{Control, Reserve};
-use sampan_volumes_backup_repository::restic::{Call, Restic};
+use sampan_volumes_backup_repository::restic::{self, Call, Restic};
 use serde::{Deserialize, Serialize};
 
 use crate::capture;
@@ -139,8 +141,23 @@ impl LocalCopy {
         let encrypted = key
             .map(|key| key.encrypt(&self.directory, &restic.reserve))
             .transpose()?;
+        let directory = encrypted.as_ref().unwrap_or(&self.directory).clone();
+        self.store(restic, &directory, &[])?;
+        encrypted.map(fs::remove_dir_all).transpose()?;
+        self.upload = Upload::Done;
+        Ok(self.save(agent_dir)?)
+    }
+
+    /// Has restic back up the [`DATA`] in `directory`, with further options.
+    fn store(
+        &mut self,
+        restic: &Restic,
+        directory: &Path,
+        more: &[String],
+    ) -> Result<(), restic::Error> {
         self.snapshot.cluster.clone_from(&restic.repository.cluster);
         let mut options = Vec::from(self.snapshot.arguments());
+        options.extend_from_slice(more);
         options.extend(
             self.images
                 .iter()
@@ -150,13 +167,11 @@ impl LocalCopy {
         arguments.extend(options.iter().map(String::as_str));
         restic.call(&Call {
             arguments: &arguments,
-            directory: Some(encrypted.as_ref().unwrap_or(&self.directory)),
+            directory: Some(directory),
             writes_to: restic.shared_disk(&self.directory),
             ..Call::default()
         })?;
-        encrypted.map(fs::remove_dir_all).transpose()?;
-        self.upload = Upload::Done;
-        Ok(self.save(agent_dir)?)
+        Ok(())
     }
 }
 
@@ -171,6 +186,7 @@ pub(crate) struct CopySource {
 }
 
 /// Takes copies of one instant.
+#[derive(Clone)]
 pub(crate) struct CopyRun {
     pub(crate) settings: Settings,
     /// The Pods that still use the volumes.
@@ -190,9 +206,7 @@ impl CopyRun {
         }
 
         let agent_dir = self.settings.agent_dir();
-        let mut reserve = Reserve::of(&self.settings);
-        let trashed = Trash::new(&agent_dir).list();
-        reserve.spare_trash(trashed.into_iter().map(|entry| entry.path()));
+        let reserve = self.reserve();
         let writers = Writers::of(&self.running_users(), &[]);
         let pass = Pass {
             mapped: &writers.mapped,
@@ -201,7 +215,11 @@ impl CopyRun {
             control: &self.control,
         };
 
-        let mut all = Vec::from_iter(sources.iter().map(|source| self.plan(source)));
+        let mut all = Vec::from_iter(
+            sources
+                .iter()
+                .map(|source| self.plan(source, &|_| Activity::InUse)),
+        );
         let mut smallest_first = Vec::from_iter(&mut all);
         smallest_first.sort_by_key(|planned| match planned {
             Ok((_, stage)) => stage.bytes_to_copy(),
@@ -234,6 +252,13 @@ impl CopyRun {
         all.into_iter().map(finish).collect()
     }
 
+    fn reserve(&self) -> Reserve {
+        let mut reserve = Reserve::of(&self.settings);
+        let trashed = Trash::new(&self.settings.agent_dir()).list();
+        reserve.spare_trash(trashed.into_iter().map(|entry| entry.path()));
+        reserve
+    }
+
     /// The Pod's cgroup, if that has more than the one process of its sandbox.
     fn running(&self, pod: &Pod) -> Option<PodCgroup> {
         PodCgroup::find(&self.settings.agent_dir(), pod::uid(pod))
@@ -247,7 +272,11 @@ impl CopyRun {
             .collect()
     }
 
-    fn plan(&self, source: &CopySource) -> anyhow::Result<(LocalCopy, Stage)> {
+    fn plan(
+        &self,
+        source: &CopySource,
+        activity: &dyn Fn(&Metadata) -> Activity,
+    ) -> anyhow::Result<(LocalCopy, Stage)> {
         let CopySource {
             volume,
             update,
@@ -268,7 +297,7 @@ impl CopyRun {
         let id = crate::fetch::checked(&update.id)?;
         let directory = work.join(format!("update-{id}-{}", volume.name));
         let target = single_file::path_in(&directory, volume);
-        let stage = Stage::plan(&original, &target, &excludes, &|_| Activity::InUse)?;
+        let stage = Stage::plan(&original, &target, &excludes, activity)?;
         let common = Snapshot {
             time: update.time,
             run: id.to_owned(),

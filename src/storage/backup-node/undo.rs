@@ -1,23 +1,31 @@
 //! The tasks by which commands take a snapshot before an update, and return to one.
 
+mod reuse;
+
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_client::ListParams;
+use sampan_util::file_system::share_disk;
 use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::task::{Destination, Extent, Outcome};
+use sampan_volumes_backup_core::update::EMPTY_COPY;
 use sampan_volumes_backup_core::update::record::{ImageRecord, Update, UpdateKind};
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::control::Reserve;
+use sampan_volumes_backup_repository::restic::Restic;
 
 use crate::TaskRun;
 use crate::fetch::Directory;
-use crate::local_copy::Upload;
-use crate::update::{COPY_TIMEOUT, UpdateGuard, lock_namespace};
+use crate::local_copy::{CopyRun, LocalCopy, Upload};
+use crate::update::{COPY_TIMEOUT, Fallback, UpdateGuard, lock_namespace};
 
 /// For the copy of the data that an undo replaces. The owner waits for it, and can interrupt it.
 const UNDO_COPY_TIMEOUT: Duration = Duration::from_hours(1);
+/// For an upload that a command waits for. restic gives up by itself on a link that stalls.
+const UPLOAD_TIMEOUT: Duration = Duration::from_hours(7 * 24);
 
 impl TaskRun<'_> {
     pub(super) fn guard(&self) -> UpdateGuard {
@@ -25,6 +33,24 @@ impl TaskRun<'_> {
             settings: self.worker.settings.clone(),
             node: self.worker.name.clone(),
             client: self.worker.node_client.clone(),
+        }
+    }
+
+    pub(super) fn fallback(&self, deadline: Instant) -> Fallback<'_> {
+        Fallback {
+            repository: Box::pin(self.restic()),
+            deadline,
+        }
+    }
+
+    /// For volumes that are not paused.
+    fn copy_run(&self) -> CopyRun {
+        CopyRun {
+            settings: self.worker.settings.clone(),
+            users: Vec::new(),
+            max_pause: Duration::ZERO,
+            deadline: Instant::now() + UPLOAD_TIMEOUT,
+            control: self.control.clone(),
         }
     }
 
@@ -96,12 +122,13 @@ impl TaskRun<'_> {
             return Ok(Outcome::default());
         }
         let unprotected = guard
-            .snapshot(
+            .snapshot_or_upload(
                 volumes,
                 self.own_pods().await?,
                 update,
                 deadline,
                 self.control.clone(),
+                Some(self.fallback(Instant::now() + UPLOAD_TIMEOUT)),
             )
             .await?;
         Ok(Outcome {
@@ -118,6 +145,10 @@ impl TaskRun<'_> {
     ) -> anyhow::Result<Outcome> {
         let volume = self.own_volume(&destination.volume).await?;
         let directory = self.directory(&destination).await?;
+        if id == EMPTY_COPY {
+            blocking(move || directory.fetch_empty(&id)).await?;
+            return Ok(Outcome::default());
+        }
         // Filling a replicated volume evicts no Pod.
         let reserve = match volume.replicated() {
             Some(_) => Reserve::none(),
@@ -126,34 +157,102 @@ impl TaskRun<'_> {
 
         // The claim has had another volume if its app was removed and has come back.
         let claim = volume.claim_name();
+        let is_wanted = |snapshot: &Snapshot| {
+            snapshot.run == id && snapshot.host == claim && snapshot.is_complete()
+        };
         let lock = lock_namespace(&destination.namespace).await;
         let mut copies = self.worker.local_copies().await?;
-        copies.retain(|copy| {
-            copy.snapshot.run == id && copy.snapshot.host == claim && copy.snapshot.is_complete()
-        });
-        if let Some(data) =
-            blocking(move || Ok(copies.iter().find_map(|copy| copy.data().ok()))).await?
-        {
-            let control = self.control.clone();
-            blocking(move || directory.fetch_copy(&data, &id, &reserve, &control)).await?;
-            return Ok(Outcome::default());
+        copies.retain(|copy| is_wanted(&copy.snapshot));
+        let readable = move || {
+            Ok(copies
+                .into_iter()
+                .find_map(|copy| Some((copy.data().ok()?, copy))))
+        };
+        let mut unfitting: Option<LocalCopy> = None;
+        if let Some((data, copy)) = blocking(readable).await? {
+            let (id, own, control) = (id.clone(), reserve.clone(), self.control.clone());
+            match blocking(move || directory.fetch_copy(&data, &id, &own, &control)).await {
+                Ok(()) => return Ok(Outcome::default()),
+                Err(_)
+                    if copy.upload != Upload::Never
+                        && self.has_to_reuse(&volume, &copy.snapshot, &reserve).await =>
+                {
+                    unfitting = Some(copy);
+                }
+                Err(error) => return Err(error),
+            }
         }
         drop(lock);
 
         let mut restic = self.restic().await?;
         restic.reserve = reserve;
+        let (own, agent_dir) = (restic.clone(), self.worker.settings.agent_dir());
+        let listing = blocking(move || {
+            if let Some(copy) = unfitting.filter(|copy| copy.upload == Upload::Pending) {
+                copy.upload(&own, &agent_dir, None)?;
+            }
+            own.list()
+        });
+        let found = listing.await?.before_updates.into_iter().rfind(is_wanted);
+        let snapshot = found
+            .context("the snapshot from before the update has expired, or was never uploaded")?;
+        self.download_update(&destination, &volume, restic, snapshot)
+            .await?;
+        Ok(Outcome::default())
+    }
+
+    /// Downloads all of a snapshot, or only the files that have changed since if the disk has no space for that.
+    async fn download_update(
+        &self,
+        destination: &Destination,
+        volume: &Volume,
+        mut restic: Restic,
+        snapshot: Snapshot,
+    ) -> anyhow::Result<()> {
+        let directory = self.directory(destination).await?;
+        let (own, wanted) = (restic.clone(), snapshot.clone());
+        let downloaded = blocking(move || {
+            directory.fetch(&own, &wanted, &Extent::default())?;
+            directory.rename_fetched(&wanted.id, &wanted.run)
+        });
+        let downloaded = downloaded.await;
+        if downloaded.is_ok() || !self.has_to_reuse(volume, &snapshot, &restic.reserve).await {
+            return downloaded;
+        }
+
+        let directory = self.directory(destination).await?;
+        let (run, volume) = (self.copy_run(), volume.clone());
+        let _lock = lock_namespace(&destination.namespace).await;
         blocking(move || {
-            let listing = restic.list()?;
-            let mut all = listing.before_updates.iter();
-            let found = all.rfind(|snapshot| snapshot.run == id && snapshot.host == claim);
-            let snapshot = found.context(
-                "the snapshot from before the update has expired, or was never uploaded",
-            )?;
-            directory.fetch(&restic, snapshot, &Extent::default())?;
-            directory.rename_fetched(&snapshot.id, &id)?;
-            Ok(Outcome::default())
+            let present = run.upload_for_comparison(&volume, &restic)?;
+            let target = directory.fetch_empty(&snapshot.run)?;
+            // The reserve is for the kubelet, and must not withhold a few files from a disk that is past it already.
+            if !share_disk(&run.settings.agent_dir(), &target).unwrap_or(true)
+                || restic.reserve.check(&target, 0).is_err()
+            {
+                restic.reserve = Reserve::none();
+            }
+            reuse::fetch(
+                &restic,
+                &snapshot,
+                &present,
+                &volume.path.canonicalize()?,
+                &target,
+            )
+            .inspect_err(|_| drop(directory.discard_download()))
         })
         .await
+    }
+
+    /// Whether a snapshot does not fit beside its volume, and no Pod can change that volume's files.
+    async fn has_to_reuse(&self, volume: &Volume, snapshot: &Snapshot, reserve: &Reserve) -> bool {
+        !volume.is_file()
+            && !self.control.is_cancelled()
+            && !self.guard().is_metered()
+            && reserve
+                .check(&volume.path, snapshot.bytes.max(snapshot.allocated_bytes))
+                .is_err()
+            && self.check_is_held(volume).await.is_ok()
     }
 
     pub(super) async fn install_update(

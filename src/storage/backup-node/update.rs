@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod};
 use sampan_api::link::Link;
 use sampan_client::{Client, ObjectKey, Recorder};
@@ -18,6 +19,7 @@ use sampan_volumes_backup_core::update::{max_pause, warn_unprotected};
 use sampan_volumes_backup_core::{Volume, uses_any};
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::control::Control;
+use sampan_volumes_backup_repository::restic::Restic;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout_at;
 
@@ -35,6 +37,13 @@ const FRESH_FOR: Duration = Duration::from_mins(10);
 /// When this process took its fresh copies, by the IDs of their updates.
 static TAKEN: parking_lot::Mutex<BTreeMap<String, Instant>> =
     parking_lot::Mutex::new(BTreeMap::new());
+
+/// How a volume gets its snapshot if there is no time or space for a local copy.
+pub(super) struct Fallback<'a> {
+    /// Awaited only when it is needed.
+    pub(super) repository: BoxFuture<'a, anyhow::Result<Restic>>,
+    pub(super) deadline: Instant,
+}
 
 /// Takes a node's snapshots before updates.
 #[derive(Clone)]
@@ -60,6 +69,28 @@ pub(super) async fn lock_namespace(namespace: &str) -> OwnedMutexGuard<()> {
         lock
     };
     lock.lock_owned().await
+}
+
+/// Takes the snapshots straight to the repository.
+async fn upload(
+    mut run: CopyRun,
+    sources: Vec<CopySource>,
+    fallback: Fallback<'_>,
+) -> anyhow::Result<Consistency> {
+    let control = run.control.clone();
+    run.deadline = fallback.deadline;
+    let uploaded = async {
+        let mut restic = fallback.repository.await?;
+        restic.control = run.control.clone();
+        blocking(move || run.upload(&sources, &restic)).await
+    };
+    let uploaded = timeout_at(fallback.deadline.into(), uploaded).await;
+    uploaded.unwrap_or_else(|_| {
+        control.cancel();
+        Err(anyhow::anyhow!(
+            "it takes longer than the new version can wait"
+        ))
+    })
 }
 
 pub(super) fn last_copy(record: &ImageRecord) -> LastCopy {
@@ -120,9 +151,14 @@ impl UpdateGuard {
         }
     }
 
+    pub(super) fn is_metered(&self) -> bool {
+        Link::from_label(Some(self.settings.link.name())) == Link::Metered
+    }
+
     pub(super) fn upload_for(&self, claim: &PersistentVolumeClaim) -> Upload {
-        let is_metered = Link::from_label(Some(self.settings.link.name())) == Link::Metered;
-        if is_metered && !sampan_volumes::is_enabled(&claim.metadata, keys::BACKUP_BEFORE_UPDATES) {
+        if self.is_metered()
+            && !sampan_volumes::is_enabled(&claim.metadata, keys::BACKUP_BEFORE_UPDATES)
+        {
             return Upload::Never;
         }
         Upload::Pending
@@ -137,6 +173,20 @@ impl UpdateGuard {
         update: &Update,
         deadline: Instant,
         control: Control,
+    ) -> anyhow::Result<Vec<String>> {
+        self.snapshot_or_upload(volumes, pods, update, deadline, control, None)
+            .await
+    }
+
+    /// Like [`Self::snapshot`]. Volumes that get no local copy go to the repository.
+    pub(super) async fn snapshot_or_upload(
+        &self,
+        volumes: Vec<(Volume, Upload)>,
+        pods: Vec<Pod>,
+        update: &Update,
+        deadline: Instant,
+        control: Control,
+        fallback: Option<Fallback<'_>>,
     ) -> anyhow::Result<Vec<String>> {
         let mut sources = Vec::new();
         let mut failures = Vec::new();
@@ -161,26 +211,23 @@ impl UpdateGuard {
         };
 
         let copied = match &update.failure {
-            Some(reason) => Err(anyhow::anyhow!("{reason}")),
-            None => timeout_at(
-                deadline.into(),
-                self.copy(sources.clone(), pods, deadline, control),
-            )
-            .await
-            .unwrap_or_else(|_| Err(anyhow::anyhow!(TOO_SLOW))),
+            Some(reason) => vec![Err(reason.clone()); sources.len()],
+            None => {
+                let run = self.run_for(&sources, pods, deadline, control);
+                self.copy(&sources, run, fallback).await
+            }
         };
+        // An upload may have taken longer than a copy stays fresh.
+        TAKEN.lock().insert(update.id.clone(), Instant::now());
         COPIES_CHANGED.notify_one();
 
-        for (
-            index,
-            CopySource {
+        for (source, copied) in sources.into_iter().zip(copied) {
+            let CopySource {
                 volume, mut update, ..
-            },
-        ) in sources.into_iter().enumerate()
-        {
-            match copied.as_ref().and_then(|results| results[index].as_ref()) {
-                Ok(consistency) => update.is_live = *consistency == Consistency::Live,
-                Err(error) => update.failure = Some(format!("{error:#}")),
+            } = source;
+            match copied {
+                Ok(consistency) => update.is_live = consistency == Consistency::Live,
+                Err(reason) => update.failure = Some(reason),
             }
             let claim = &volume.claim.name;
             let failure = match &update.failure {
@@ -244,17 +291,16 @@ impl UpdateGuard {
         .await
     }
 
-    async fn copy(
+    fn run_for(
         &self,
-        sources: Vec<CopySource>,
+        sources: &[CopySource],
         mut users: Vec<Pod>,
         deadline: Instant,
         control: Control,
-    ) -> anyhow::Result<Vec<anyhow::Result<Consistency>>> {
+    ) -> CopyRun {
         let volumes = Vec::from_iter(sources.iter().map(|source| source.volume.clone()));
         users.retain(|pod| uses_any(pod, &volumes));
-
-        let run = CopyRun {
+        CopyRun {
             settings: self.settings.clone(),
             users,
             max_pause: volumes
@@ -264,9 +310,47 @@ impl UpdateGuard {
                 .unwrap_or_default(),
             deadline,
             control,
-        };
+        }
+    }
+
+    /// Returns for each source what its snapshot is worth, or the reason that is recorded for having none.
+    async fn copy(
+        &self,
+        sources: &[CopySource],
+        run: CopyRun,
+        fallback: Option<Fallback<'_>>,
+    ) -> Vec<Result<Consistency, String>> {
+        let reason = |error: anyhow::Error| format!("{error:#}");
+        let (local, own) = (run.clone(), sources.to_vec());
         // For its large stack.
-        blocking(move || Ok(stage::in_private_mounts(|| run.take(&sources))?)).await
+        let taken = blocking(move || Ok(stage::in_private_mounts(|| local.take(&own))?));
+        let mut results = match timeout_at(run.deadline.into(), taken).await {
+            Ok(Ok(results)) => Vec::from_iter(results.into_iter().map(|own| own.map_err(reason))),
+            Ok(Err(error)) => vec![Err(reason(error)); sources.len()],
+            Err(_) => vec![Err(TOO_SLOW.to_owned()); sources.len()],
+        };
+
+        // A single file is encrypted before its upload, which takes as much space as a copy.
+        let mut left = Vec::from_iter(results.iter_mut().zip(sources));
+        left.retain(|(result, source)| result.is_err() && !source.volume.is_file());
+        if let Some(fallback) = fallback
+            && !left.is_empty()
+            && !self.is_metered()
+            && !run.control.is_cancelled()
+        {
+            let own = Vec::from_iter(left.iter().map(|(_, source)| (*source).clone()));
+            let uploaded = upload(run, own, fallback).await;
+            for (result, _) in left {
+                match (&uploaded, &mut *result) {
+                    (Ok(consistency), _) => *result = Ok(*consistency),
+                    (Err(error), Err(local)) => {
+                        *local = format!("{local}, and the upload has failed: {error:#}")
+                    }
+                    (Err(_), Ok(_)) => {}
+                }
+            }
+        }
+        results
     }
 
     /// Records an event on each of the volume's workloads that runs one of these programs. The list of problems quotes it.

@@ -184,12 +184,13 @@ impl TaskRun<'_> {
         }
         Ok(Outcome {
             unprotected: guard
-                .snapshot(
+                .snapshot_or_upload(
                     updated,
                     self.own_pods().await?,
                     &update,
                     deadline,
                     self.control.clone(),
+                    Some(self.fallback(deadline)),
                 )
                 .await?,
             ..Outcome::default()

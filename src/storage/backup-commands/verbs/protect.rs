@@ -13,7 +13,7 @@ use sampan_volumes_backup_core::update::{has_opted_out, max_pause, warn_unprotec
 
 use crate::{Cluster, Dialog, Tasks};
 
-/// A node gives up after a minute, unless another command's task comes first.
+/// For a withdrawal, which takes no time unless another command's task comes first.
 const TIMEOUT: Duration = Duration::from_secs(70);
 
 /// What the snapshot before a change of images is good for, the best first.
@@ -70,15 +70,10 @@ async fn protected_volume(
     Ok(Some(volume))
 }
 
-/// Returns why some volumes have no snapshot.
+/// Returns why some volumes have no snapshot. A node gives up its local copy after a minute, but an upload takes as long as it needs.
 pub async fn protect(tasks: &Tasks, volumes: &[Volume], update: &Update) -> Vec<String> {
-    match tokio::time::timeout(TIMEOUT, snapshot_update(tasks, volumes, update)).await {
-        Ok(taken) => taken.unwrap_or_else(|error| vec![format!("{error:#}")]),
-        Err(_) => {
-            tasks.cancel().await;
-            vec!["the snapshot takes over a minute".to_owned()]
-        }
-    }
+    let taken = snapshot_update(tasks, volumes, update).await;
+    taken.unwrap_or_else(|error| vec![format!("{error:#}")])
 }
 
 /// What an undo would make of the update that [`protect`] has just recorded without a failure.
@@ -120,7 +115,11 @@ pub async fn withdraw(tasks: &Tasks, dialog: &Dialog, volumes: &[Volume], id: &s
         kind: UpdateKind::Withdrawn,
         ..Update::default()
     };
-    let failures = protect(tasks, volumes, &update).await;
+    let Ok(failures) = tokio::time::timeout(TIMEOUT, protect(tasks, volumes, &update)).await else {
+        tasks.cancel().await;
+        dialog.note("the update may stay recorded: a node takes over a minute");
+        return false;
+    };
     for failure in &failures {
         dialog.note(&format!("the update may stay recorded: {failure}"));
     }

@@ -128,6 +128,7 @@ impl Hold {
         for bare in all.filter(|bare| pod::namespace(bare) == self.record.namespace) {
             let mut object = json!(bare);
             plan.revert(&mut object);
+            plan.mark_undone(&mut object);
             *bare = Pod::from_tree(&object)?;
         }
         self.record.undo = Some(plan.clone());

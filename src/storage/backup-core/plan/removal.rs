@@ -21,6 +21,7 @@ use serde_json::Value;
 use super::apps::{self, AppContents, LookupError};
 use super::namespace::{Phase, RELEASE_NAMESPACE, SavedObject};
 use super::titles::VolumeTitles;
+use crate::update::saved::is_in_saved_set;
 use crate::update::workload::{self, KINDS};
 pub use disposal::Disposal;
 use references::References;
@@ -495,7 +496,8 @@ fn belongs(object: &SavedObject, app: &App) -> bool {
     let is_release_record = app.kind == AppKind::Instance
         && saved["type"] == "helm.sh/release.v1"
         && labels["name"] == app.name.as_str();
-    is_release_record || App::of(saved) == *app
+    let is_saved_service = app.kind == AppKind::ComposeProject && is_in_saved_set(saved);
+    is_release_record || is_saved_service || App::of(saved) == *app
 }
 
 /// Whether an object outside the app's namespace is of its project or release. An instance label does not say which namespace it means.

@@ -129,6 +129,11 @@ impl ProjectHistory {
     }
 }
 
+/// Whether it is a saved PodTemplate or Secret. These lack the project's label, so that `up` and `down` keep them.
+pub(crate) fn is_in_saved_set(object: &Value) -> bool {
+    set_and_name(object).is_some()
+}
+
 fn set_and_name(saved: &Value) -> Option<(&str, &str)> {
     let set = saved["metadata"]["labels"][SET_LABEL].as_str()?;
     Some((set, saved.name().strip_prefix(set)?.strip_prefix('.')?))
@@ -188,11 +193,6 @@ pub async fn save_services(
         }
     }
     Ok(())
-}
-
-/// Removes all sets of a project whose data is gone.
-pub async fn forget_services(client: &Client, namespace: &str) -> Result<(), Error> {
-    delete(client, namespace, SET_LABEL).await
 }
 
 /// Gives the service of this workload the Secrets that it had before an update.

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::join_all;
@@ -21,14 +21,13 @@ use sampan_volumes_backup_core::update::max_pause;
 use sampan_volumes_backup_core::update::record::{ImageRecord, Update};
 use sampan_volumes_backup_core::update::workload::Images;
 use sampan_volumes_backup_repository::control::Control;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::local_copy::Upload;
 use crate::unprotected::UnprotectedUpdate;
-use crate::update::{COPY_TIMEOUT, UpdateGuard, last_copy, lock_namespace};
+use crate::update::wait::StartWait;
+use crate::update::{UpdateGuard, last_copy};
 
-/// How long a new image waits at most for its copy.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// For a claim and then its volume, each of which the offline cache gives after 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const TURNED_OFF: &str = "snapshots before updates were off; see `sampan backup setup --help`";
@@ -51,16 +50,21 @@ impl UpdateGate {
             let gate = Arc::clone(&gate);
             Box::pin(async move {
                 let (own, started) = (Arc::clone(&gate), image_use.clone());
+                let wait = Arc::new(StartWait::new(
+                    Arc::clone(&image_use.pod),
+                    gate.guard.recorder(),
+                ));
+                let own_wait = Arc::clone(&wait);
                 // A task, so that the copy keeps its lock if the Pod is deleted meanwhile.
                 let task = sampan_util::task::spawn("update-snapshot", async move {
-                    let passed = own.pass(&started).await;
+                    let passed = own.pass(&started, &own_wait).await;
                     passed.unwrap_or_else(|error| {
                         own.report_unchecked(&started, &format!("{error:#}"));
                         Ok(())
                     })
                 });
-                match timeout(START_TIMEOUT, task).await {
-                    Ok(Ok(Some(verdict))) => verdict,
+                match wait.limit(task).await {
+                    Some(Ok(Some(verdict))) => verdict,
                     _ => {
                         gate.report_unchecked(&image_use, "a disk does not respond");
                         Ok(())
@@ -114,8 +118,11 @@ impl UpdateGate {
         edited.ok()
     }
 
-    async fn pass(&self, image_use: &ImageUse) -> anyhow::Result<Result<(), DeferredStart>> {
-        let deadline = Instant::now() + COPY_TIMEOUT;
+    async fn pass(
+        &self,
+        image_use: &ImageUse,
+        wait: &StartWait,
+    ) -> anyhow::Result<Result<(), DeferredStart>> {
         let start = ContainerStart {
             key: format!("{}/{}", owner_of(&image_use.pod), image_use.container),
             image: image_use.image.clone(),
@@ -135,9 +142,15 @@ impl UpdateGate {
             return Ok(Err(deferred));
         }
         self.detect_retry(image_use, &start, &claims).await;
-        let is_update = self.cover_own(image_use, &start, claims, deadline).await?;
+        let is_update = self.cover_own(image_use, &start, claims, wait).await?;
         self.guard
-            .cover_app(&self.notify, image_use, &start, is_update, deadline)
+            .cover_app(
+                &self.notify,
+                image_use,
+                &start,
+                is_update,
+                wait.copy_deadline(),
+            )
             .await?;
         Ok(Ok(()))
     }
@@ -148,15 +161,15 @@ impl UpdateGate {
         image_use: &ImageUse,
         start: &ContainerStart,
         claims: Vec<MountedClaim>,
-        deadline: Instant,
+        wait: &StartWait,
     ) -> anyhow::Result<bool> {
         let claims = self.updated_by(image_use, start, claims).await;
         let Some((first, _)) = claims.first() else {
             return Ok(false);
         };
-        // Another Pod may be taking the snapshot of this very update. Without the lock, no time is left for a copy.
         let namespace = first.namespace.clone();
-        let _lock = timeout_at(deadline.into(), lock_namespace(&namespace)).await;
+        let keys = Vec::from_iter(claims.iter().map(|(claim, _)| claim.clone()));
+        let _lock = wait.lock(&namespace, &keys).await;
         let claims = self.updated_by(image_use, start, claims).await;
         let update = Update {
             pod: start.pod.clone(),
@@ -210,7 +223,14 @@ impl UpdateGate {
                 .map(Arc::unwrap_or_clone),
         );
         self.guard
-            .snapshot(volumes, users, &update, deadline, Control::default())
+            .snapshot(
+                volumes,
+                users,
+                &update,
+                wait.copy_deadline(),
+                Control::default(),
+                wait.fallback(),
+            )
             .await?;
         Ok(true)
     }

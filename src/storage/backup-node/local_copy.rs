@@ -29,6 +29,8 @@ use crate::stage::entry::{Activity, unless_gone};
 use crate::stage::{self, Pass, Stage};
 use crate::static_volume::excludes::Excludes;
 
+pub(crate) use direct::Lack;
+
 /// In the agent directory.
 const RECORDS: &str = "update-copies";
 const FORMAT: u64 = 1;

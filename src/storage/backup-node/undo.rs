@@ -19,7 +19,8 @@ use sampan_volumes_backup_repository::restic::Restic;
 
 use crate::TaskRun;
 use crate::fetch::Directory;
-use crate::local_copy::{CopyRun, LocalCopy, Upload};
+use crate::local_copy::{CopyRun, Lack, LocalCopy, Upload};
+use crate::stage::in_private_mounts;
 use crate::update::{COPY_TIMEOUT, Fallback, UpdateGuard, lock_namespace};
 
 /// For the copy of the data that an undo replaces. The owner waits for it, and can interrupt it.
@@ -52,6 +53,24 @@ impl TaskRun<'_> {
             deadline: Instant::now() + UPLOAD_TIMEOUT,
             control: self.control.clone(),
         }
+    }
+
+    /// Reports a lack of space for local copies as `is_nearly_full`, and any lack as an obstacle. The caller has locked the namespace.
+    async fn forecast_copies(&self, volumes: Vec<(Volume, Upload)>) -> anyhow::Result<Outcome> {
+        // These would not go to the repository in any case.
+        let is_metered = self.guard().is_metered();
+        let volumes = volumes.into_iter().map(|(volume, _)| volume);
+        let volumes = Vec::from_iter(volumes.filter(|volume| !volume.is_file() && !is_metered));
+
+        let run = self.copy_run();
+        // For its large stack.
+        let lack =
+            blocking(move || in_private_mounts(|| run.forecast(&volumes, COPY_TIMEOUT))?).await?;
+        Ok(Outcome {
+            is_nearly_full: lack == Some(Lack::Space),
+            obstacles: lack.iter().map(|lack| lack.describe().to_owned()).collect(),
+            ..Outcome::default()
+        })
     }
 
     pub(super) async fn list_updates(&self, name: &str) -> anyhow::Result<Outcome> {
@@ -104,6 +123,9 @@ impl TaskRun<'_> {
 
         let (first, _) = volumes.first().context("no volume")?;
         let _lock = lock_namespace(&first.claim.namespace).await;
+        if update.kind == UpdateKind::Forecast {
+            return self.forecast_copies(volumes).await;
+        }
         if update.kind == UpdateKind::Withdrawn {
             for (volume, _) in volumes {
                 let id = update.id.clone();
@@ -122,13 +144,13 @@ impl TaskRun<'_> {
             return Ok(Outcome::default());
         }
         let unprotected = guard
-            .snapshot_or_upload(
+            .snapshot(
                 volumes,
                 self.own_pods().await?,
                 update,
                 deadline,
                 self.control.clone(),
-                Some(self.fallback(Instant::now() + UPLOAD_TIMEOUT)),
+                self.fallback(Instant::now() + UPLOAD_TIMEOUT),
             )
             .await?;
         Ok(Outcome {

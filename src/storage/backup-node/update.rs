@@ -1,5 +1,7 @@
 //! Takes the snapshots before an update, for the kubelet or for a command.
 
+pub(super) mod wait;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -38,6 +40,9 @@ const FRESH_FOR: Duration = Duration::from_mins(10);
 static TAKEN: parking_lot::Mutex<BTreeMap<String, Instant>> =
     parking_lot::Mutex::new(BTreeMap::new());
 
+/// The claims of each upload that takes the place of a local copy.
+static UPLOADS: parking_lot::Mutex<Vec<Weak<[ObjectKey]>>> = parking_lot::Mutex::new(Vec::new());
+
 /// How a volume gets its snapshot if there is no time or space for a local copy.
 pub(super) struct Fallback<'a> {
     /// Awaited only when it is needed.
@@ -71,12 +76,27 @@ pub(super) async fn lock_namespace(namespace: &str) -> OwnedMutexGuard<()> {
     lock.lock_owned().await
 }
 
+/// Whether the snapshot from before an update of this claim is on its way to the repository.
+fn is_uploading(claim: &ObjectKey) -> bool {
+    let uploads = UPLOADS.lock();
+    let mut running = uploads.iter().filter_map(Weak::upgrade);
+    running.any(|claims| claims.contains(claim))
+}
+
 /// Takes the snapshots straight to the repository.
 async fn upload(
     mut run: CopyRun,
     sources: Vec<CopySource>,
     fallback: Fallback<'_>,
 ) -> anyhow::Result<Consistency> {
+    let claims = sources.iter().map(|source| source.volume.claim.clone());
+    let claims = Arc::<[ObjectKey]>::from_iter(claims);
+    {
+        let mut uploads = UPLOADS.lock();
+        uploads.retain(|upload| upload.strong_count() > 0);
+        uploads.push(Arc::downgrade(&claims));
+    }
+
     let control = run.control.clone();
     run.deadline = fallback.deadline;
     let uploaded = async {
@@ -165,7 +185,7 @@ impl UpdateGuard {
     }
 
     /// Copies the volumes, and records the update for each. Returns why some have no snapshot. `pods` include
-    /// all that use the volumes. The caller has locked the namespace.
+    /// all that use the volumes. The caller has locked the namespace. Those that get no local copy go to the repository.
     pub(super) async fn snapshot(
         &self,
         volumes: Vec<(Volume, Upload)>,
@@ -173,20 +193,7 @@ impl UpdateGuard {
         update: &Update,
         deadline: Instant,
         control: Control,
-    ) -> anyhow::Result<Vec<String>> {
-        self.snapshot_or_upload(volumes, pods, update, deadline, control, None)
-            .await
-    }
-
-    /// Like [`Self::snapshot`]. Volumes that get no local copy go to the repository.
-    pub(super) async fn snapshot_or_upload(
-        &self,
-        volumes: Vec<(Volume, Upload)>,
-        pods: Vec<Pod>,
-        update: &Update,
-        deadline: Instant,
-        control: Control,
-        fallback: Option<Fallback<'_>>,
+        fallback: Fallback<'_>,
     ) -> anyhow::Result<Vec<String>> {
         let mut sources = Vec::new();
         let mut failures = Vec::new();
@@ -318,12 +325,15 @@ impl UpdateGuard {
         &self,
         sources: &[CopySource],
         run: CopyRun,
-        fallback: Option<Fallback<'_>>,
+        fallback: Fallback<'_>,
     ) -> Vec<Result<Consistency, String>> {
         let reason = |error: anyhow::Error| format!("{error:#}");
         let (local, own) = (run.clone(), sources.to_vec());
         // For its large stack.
-        let taken = blocking(move || Ok(stage::in_private_mounts(|| local.take(&own))?));
+        let taken = blocking(move || {
+            anyhow::ensure!(Instant::now() < local.deadline, TOO_SLOW);
+            Ok(stage::in_private_mounts(|| local.take(&own))?)
+        });
         let mut results = match timeout_at(run.deadline.into(), taken).await {
             Ok(Ok(results)) => Vec::from_iter(results.into_iter().map(|own| own.map_err(reason))),
             Ok(Err(error)) => vec![Err(reason(error)); sources.len()],
@@ -333,11 +343,7 @@ impl UpdateGuard {
         // A single file is encrypted before its upload, which takes as much space as a copy.
         let mut left = Vec::from_iter(results.iter_mut().zip(sources));
         left.retain(|(result, source)| result.is_err() && !source.volume.is_file());
-        if let Some(fallback) = fallback
-            && !left.is_empty()
-            && !self.is_metered()
-            && !run.control.is_cancelled()
-        {
+        if !left.is_empty() && !self.is_metered() && !run.control.is_cancelled() {
             let own = Vec::from_iter(left.iter().map(|(_, source)| (*source).clone()));
             let uploaded = upload(run, own, fallback).await;
             for (result, _) in left {

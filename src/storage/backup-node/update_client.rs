@@ -184,13 +184,13 @@ impl TaskRun<'_> {
         }
         Ok(Outcome {
             unprotected: guard
-                .snapshot_or_upload(
+                .snapshot(
                     updated,
                     self.own_pods().await?,
                     &update,
                     deadline,
                     self.control.clone(),
-                    Some(self.fallback(deadline)),
+                    self.fallback(deadline),
                 )
                 .await?,
             ..Outcome::default()

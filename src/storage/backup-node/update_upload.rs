@@ -1,5 +1,6 @@
 //! Uploads the copies from before updates, and removes them in time. Without a copy it has no timer.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -14,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::local_copy::{LocalCopy, Upload};
 use crate::update::lock_namespace;
+use crate::update::wait::upload_through;
 use crate::{RUNNING, TaskRun, Worker, await_own_identity};
 
 const CHECK_INTERVAL: Duration = Duration::from_mins(10);
@@ -23,7 +25,8 @@ pub(super) static COPIES_CHANGED: Notify = Notify::const_new();
 
 impl Worker {
     /// Never returns.
-    pub(super) async fn maintain_copies(&self, control: &Control) {
+    pub(super) async fn maintain_copies(self: &Arc<Self>, control: &Control) {
+        upload_through(self);
         let started = Instant::now();
         loop {
             let has_copies = Box::pin(self.check_copies(control, started))

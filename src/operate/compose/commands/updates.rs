@@ -10,7 +10,7 @@ use sampan_message::command;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_volumes_backup_commands::{
-    self as data, AppContents, ConfirmedUndo, Protection, RestoreRequest, UndoRequest,
+    self as data, AppContents, ConfirmedUndo, DataChoice, Protection, RestoreRequest, UndoRequest,
 };
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::update::record::Update;
@@ -290,10 +290,16 @@ impl Session {
         if obstacles.is_empty() || options.dry_run {
             return Ok(());
         }
-        if options.may_ask || self.has_snapshots_before_updates().await? {
-            return self.confirm("Update anyway?").await;
+        if !options.may_ask && !self.has_snapshots_before_updates().await? {
+            return Ok(());
         }
-        Ok(())
+        // Without a terminal and without --yes. The question would read the input of the script.
+        if !options.may_ask && options.newer_data == DataChoice::Refuse {
+            return Err(CommandError::Unconfirmed(
+                "the old version stays, because this update could not be undone; --yes updates all the same".into(),
+            ));
+        }
+        self.confirm("Update anyway?").await
     }
 
     /// Whether backups are set up so that an update of this project can be undone.
@@ -315,6 +321,7 @@ impl Session {
         let (filled, _) =
             data::protectable(&self.admin.cluster, &self.admin.tasks, &update.new_claims).await;
         update.volumes.extend(filled);
+        Box::pin(self.admin.prepare_update(&update.volumes)).await;
 
         let single = present.filter(|present| has_one_pod(present));
         let mut stopping = Vec::new();

@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use sampan_client::{ObjectKey, Recorder};
-use sampan_message::command;
+use sampan_message::{Untrusted, command};
+use sampan_types::release::{self, Release};
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::task::Action;
+use sampan_volumes_backup_core::task::{Action, Outcome};
 use sampan_volumes_backup_core::update::record::{Update, UpdateKind};
 use sampan_volumes_backup_core::update::{has_opted_out, max_pause, warn_unprotected};
 
-use crate::{Cluster, Dialog, Tasks};
+use crate::parts::node::ready_node;
+use crate::verbs::backup::back_up;
+use crate::{Admin, Cluster, Dialog, Tasks};
 
 /// For a withdrawal, which takes no time unless another command's task comes first.
 const TIMEOUT: Duration = Duration::from_secs(70);
@@ -68,6 +71,66 @@ async fn protected_volume(
     // This shows that its node is up, and new enough.
     tasks.image_record(&volume).await?;
     Ok(Some(volume))
+}
+
+impl Admin {
+    /// Backs up the volumes whose snapshot will go to the repository, while their app still runs. That leaves little to upload later.
+    pub async fn prepare_update(&self, volumes: &[Volume]) {
+        let backed_up = async {
+            let mut claims = Vec::new();
+            for (own, outcome) in self.forecast_copies(volumes).await? {
+                if let Some(obstacle) = outcome.obstacles.first() {
+                    self.dialog.note(&format!(
+                        "{}, so the snapshot goes to the repository, most of it while the app runs",
+                        Untrusted::from_node(obstacle)
+                    ));
+                    claims.extend(own);
+                }
+            }
+            if claims.is_empty() {
+                return Ok(Vec::new());
+            }
+            let (_, errors) = back_up(&self.cluster, &self.tasks, &claims).await?;
+            anyhow::Ok(errors)
+        };
+        // The snapshot itself may succeed all the same, once the app has stopped.
+        for error in backed_up
+            .await
+            .unwrap_or_else(|error| vec![format!("{error:#}")])
+        {
+            self.dialog.note(&format!("warning: {error}"));
+        }
+    }
+
+    /// For each node: its claims, and what it lacks for local copies of them.
+    pub(crate) async fn forecast_copies(
+        &self,
+        volumes: &[Volume],
+    ) -> anyhow::Result<Vec<(Vec<ObjectKey>, Outcome)>> {
+        let mut forecasts = Vec::new();
+        for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
+            // Expires in 0.10: a node of 0.8 takes only local copies, and reports if it cannot.
+            if release::require(
+                &ready_node(&self.cluster.client, node).await?,
+                Release::new(0, 9),
+            )
+            .is_err()
+            {
+                continue;
+            }
+            let own = || volumes.iter().filter(|volume| volume.node == *node);
+            let action = Action::SnapshotUpdate {
+                volumes: own().map(|volume| volume.name.clone()).collect(),
+                update: Update {
+                    kind: UpdateKind::Forecast,
+                    ..Update::default()
+                },
+            };
+            let outcome = self.tasks.run(node, action).await?;
+            forecasts.push((own().map(|volume| volume.claim.clone()).collect(), outcome));
+        }
+        Ok(forecasts)
+    }
 }
 
 /// Returns why some volumes have no snapshot. A node gives up its local copy after a minute, but an upload takes as long as it needs.

@@ -75,7 +75,7 @@ pub async fn confirm_undo(
 
     let facts = observe_undo(cluster, tasks, dialog, request).await?;
     let decided = decision::decide(request, &facts);
-    let Ok(Decision::Undo { plan, warnings }) = decided else {
+    let Ok(Decision::Undo { mut plan, warnings }) = decided else {
         holds.offer_to_end(&mut hold).await;
         if let Decision::UndoneAlready { notes, unsaved } =
             decided.context("nothing was changed")?
@@ -94,12 +94,21 @@ pub async fn confirm_undo(
     let mut volumes = facts.volumes.clone();
     volumes.retain(|volume| plan.updates.contains_key(&volume.claim.name));
     warnings.iter().for_each(|warning| dialog.note(warning));
-    let steps = plan_steps(request, &plan, &volumes, earlier)
+    let mut steps = plan_steps(request, &plan, &volumes, earlier)
         .confirm(|steps| {
             let question = question::render(request, steps, &facts);
             consent::ask(holds, dialog, &mut hold, vec![question])
         })
         .await?;
+    // After the question, because it interrupts a running backup. With a directory of the host, the Pods stop first in any case.
+    if volumes.iter().all(|volume| !volume.is_static) {
+        // A node that cannot tell fails a later step.
+        let forecasts = admin.forecast_copies(&volumes).await.unwrap_or_default();
+        plan.reuses_files = forecasts.iter().any(|(_, outcome)| outcome.is_nearly_full);
+    }
+    if plan.reuses_files {
+        steps = agreed_before(plan_steps(request, &plan, &volumes, earlier)).await?;
+    }
     hold.add_claims(&volumes);
     Ok(Some(ConfirmedUndo {
         summary: plan.summary(),
@@ -128,7 +137,7 @@ fn plan_steps(
     steps::plan(plan, &situation)
 }
 
-/// For the rest of an undo that the owner has agreed to before its interruption.
+/// For the rest of an undo that the owner has agreed to already, as before its interruption.
 async fn agreed_before(steps: Plan<UndoStep>) -> anyhow::Result<Confirmed<UndoStep>> {
     steps.confirm(|_| async { Ok(()) }).await
 }

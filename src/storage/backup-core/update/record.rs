@@ -57,6 +57,8 @@ pub enum UpdateKind {
     Undo,
     /// Never stored: asks a node to forget the update of this ID, which was declined or interrupted.
     Withdrawn,
+    /// Never stored: asks a node whether it has the time and space for local copies. Since 0.9.
+    Forecast,
 }
 
 /// Whether an update's images have been on the volume before.

@@ -2,6 +2,7 @@
 //!
 //! Only files in use are copied. restic reads the others where they are, and only if they have changed since the last backup.
 
+use std::collections::HashSet;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant, SystemTime};
@@ -12,12 +13,14 @@ use sampan_volumes_backup_core::listing::Listing;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::update::record::{Update, UpdateKind};
 use sampan_volumes_backup_core::{DATA, Volume, random_id};
+use sampan_volumes_backup_repository::control::Reserve;
 use sampan_volumes_backup_repository::restic::{self, Restic};
 
 use super::{CopyRun, CopySource, FINISH_TIME, LocalCopy, Upload};
 use crate::freezer::Writers;
 use crate::stage::entry::Activity;
 use crate::stage::{self, Pass, SETTLE_TIME, Stage, changed_since, in_private_mounts};
+use crate::static_volume::excludes::Excludes;
 
 /// A Pod is likely to return to the files that it wrote within this time.
 const WORKING_SET_AGE: Duration = Duration::from_hours(1);
@@ -25,6 +28,22 @@ const WORKING_SET_AGE: Duration = Duration::from_hours(1);
 const SMALL_BYTES: u64 = 256 << 20;
 /// How long a larger volume is copied, to learn how long all of it would take.
 const TRIAL_TIME: Duration = Duration::from_secs(4);
+
+/// Why there can be no local copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lack {
+    Space,
+    Time,
+}
+
+impl Lack {
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::Space => "the disk has no space for a copy",
+            Self::Time => super::TOO_SLOW,
+        }
+    }
+}
 
 /// Which files are copied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -89,48 +108,47 @@ impl CopyRun {
             .id)
     }
 
-    /// Whether this many local copies of the volumes would fit, and one of each would be done within `limit`.
+    /// What a local copy of the volumes would lack, if it has to be done within `limit`.
     pub(crate) fn forecast(
         &self,
         volumes: &[Volume],
-        copies: u64,
-        limit: Option<Duration>,
-    ) -> anyhow::Result<bool> {
+        limit: Duration,
+    ) -> anyhow::Result<Option<Lack>> {
         let reserve = self.reserve();
-        let mut left = limit.map(|limit| limit.saturating_sub(FINISH_TIME));
         let mut total = 0;
+        let mut needed = FINISH_TIME;
         for volume in volumes {
             let (copy, mut stage) =
                 self.plan(&CopySource::unrecorded(volume), &|_| Activity::InUse)?;
-            let bytes = stage.bytes_to_copy();
-            total += bytes;
-            let mut fits = reserve
-                .check_temporary(&copy.directory, total * copies)
-                .is_ok();
-
-            if let Some(left) = left.as_mut().filter(|_| fits && bytes > SMALL_BYTES) {
-                let began = Instant::now();
-                let synced = stage.sync(&Pass {
-                    mapped: &Default::default(),
-                    deadline: Some(began + TRIAL_TIME),
-                    reserve: &reserve,
-                    control: &self.control,
-                });
-                let done = match synced {
-                    Ok(()) => bytes,
-                    Err(_) => stored_bytes(&copy).unwrap_or(0),
-                };
-                let percent = u32::try_from(bytes * 100 / done.max(1)).unwrap_or(u32::MAX);
-                let needed = began.elapsed().saturating_mul(percent) / 100;
-                fits = needed < *left;
-                *left = left.saturating_sub(needed);
+            total += stage.bytes_to_copy();
+            let fits = reserve.check_temporary(&copy.directory, total).is_ok();
+            if fits && needed < limit && stage.bytes_to_copy() > SMALL_BYTES {
+                needed = needed.saturating_add(self.time_to_copy(&copy, &mut stage, &reserve));
             }
             copy.remove(&self.settings.agent_dir())?;
             if !fits {
-                return Ok(false);
+                return Ok(Some(Lack::Space));
             }
         }
-        Ok(true)
+        Ok((needed >= limit).then_some(Lack::Time))
+    }
+
+    /// Extrapolates from the beginning of the copy.
+    fn time_to_copy(&self, copy: &LocalCopy, stage: &mut Stage, reserve: &Reserve) -> Duration {
+        let began = Instant::now();
+        let synced = stage.sync(&Pass {
+            mapped: &HashSet::new(),
+            deadline: Some(began + TRIAL_TIME),
+            reserve,
+            control: &self.control,
+        });
+        let bytes = stage.bytes_to_copy();
+        let done = match synced {
+            Ok(()) => bytes,
+            Err(_) => stored_bytes(copy).unwrap_or(0),
+        };
+        let percent = u32::try_from(bytes.saturating_mul(100) / done.max(1)).unwrap_or(u32::MAX);
+        began.elapsed().saturating_mul(percent) / 100
     }
 
     fn upload_all(
@@ -269,7 +287,7 @@ impl CopySource {
 fn stored_bytes(copy: &LocalCopy) -> anyhow::Result<u64> {
     rustix::fs::syncfs(std::fs::File::open(&copy.directory)?)?;
     let data = copy.directory.join(DATA);
-    let survey = Stage::plan(&data, &data, &Default::default(), &|_| Activity::InUse)?;
+    let survey = Stage::plan(&data, &data, &Excludes::default(), &|_| Activity::InUse)?;
     Ok(survey.bytes_to_copy())
 }
 

@@ -5,7 +5,7 @@ mod databases;
 mod disks;
 mod failures;
 mod history;
-mod home;
+pub(crate) mod home;
 mod namespace;
 mod offsite;
 mod s3;

@@ -1,5 +1,7 @@
 //! Updates, undos and restores of a project whose directory other apps use too.
 
+mod library;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 
@@ -81,6 +83,8 @@ fn no_undo_or_restore_strands_or_rolls_back_another_app() {
 
     a_killed_restore_keeps_the_others_stopped_until_it_is_run_again(host);
     assert!(!host.run("", "sampan replaced").contains("written to after"));
+
+    library::an_update_without_space_for_a_copy_is_undone_whole(host);
 }
 
 fn a_killed_restore_keeps_the_others_stopped_until_it_is_run_again(host: &Host) {

@@ -85,10 +85,10 @@ impl Home {
     }
 }
 
-pub(super) struct SmallDisk(pub(super) PathBuf);
+pub(crate) struct SmallDisk(pub(super) PathBuf);
 
 impl SmallDisk {
-    pub(super) fn mount(path: PathBuf, size: &str) -> Self {
+    pub(crate) fn mount(path: PathBuf, size: &str) -> Self {
         fs::create_dir(&path).unwrap();
         run(Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])

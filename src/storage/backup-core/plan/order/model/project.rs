@@ -1,7 +1,7 @@
-//! A seeded model of a project's `./data` on two machines, and one rule: the newest data is running, or the owner was told where
-//! it is.
+//! A seeded model of a project's `./data` on two machines, and one rule: the newest data runs, or the command asked or failed.
+//! Only the return of a removed project may start on older data with a warning.
 //!
-//! The project goes down and up, moves, is removed and returns, and its folder is deleted. The decisions are the real ones. The
+//! The project goes down and up, moves, is removed and returns, and its folder is deleted, wiped or checked out anew. The decisions are the real ones. The
 //! commands and the node's tasks that carry them out are imitated.
 
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -9,6 +9,7 @@ use sampan_types::keys;
 use serde_json::json;
 
 use super::*;
+use crate::plan::start::Shortfall;
 use crate::plan::wiped::Remains;
 
 const SEEDS: u64 = 300;
@@ -16,11 +17,13 @@ const STEPS: usize = 60;
 const LINEAGE: &str = "ours";
 const BYTES_PER_WRITE: u64 = 100;
 
-/// A rule of version 0.7, which the model can use in place of the present one.
+/// A rule of an earlier version, which the model can use in place of the present one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OldRule {
     /// `up` starts the app on whatever it finds.
     UpComparesNothing,
+    /// `up` names the newer data, and starts without it. Version 0.8 did so.
+    UpOnlyWarns,
     /// A new PersistentVolume does not see the snapshots of the earlier one.
     ANewUidHidesSnapshots,
     /// `restore --namespace` neither fills a directory nor compares it.
@@ -35,6 +38,7 @@ enum OldRule {
 
 const VERSION_0_7: &[OldRule] = &[
     OldRule::UpComparesNothing,
+    OldRule::UpOnlyWarns,
     OldRule::ANewUidHidesSnapshots,
     OldRule::AReturnTakesWhatIsThere,
     OldRule::ADirectoryHasOneLine,
@@ -49,8 +53,10 @@ enum Event {
     BackUp,
     Prune,
     Down,
-    /// On this node, unless the project has one.
+    /// On this node, unless the project has one. It has no terminal.
     Up(usize),
+    UpWithYes(usize),
+    UpWithFresh(usize),
     Move,
     Remove,
     /// From the file that the last removal has saved, or that this many removals before it.
@@ -58,6 +64,8 @@ enum Event {
     DeleteFolder(usize),
     /// Deletes the files, and leaves the directory.
     Wipe(usize),
+    /// Replaces the folder with one that has only a small sample.
+    CheckOut(usize),
     /// `volume restore`, which chooses the snapshot.
     Restore,
     /// The first command that a warning names: `volume restore --snapshot`.
@@ -85,6 +93,8 @@ struct Binding {
 struct Machine {
     /// `None` if the directory is missing.
     files: Option<Content>,
+    /// It has a file of one byte from a checkout, which is new since the last snapshot.
+    has_sample: bool,
     /// The node has a spare record, so this outlives the folder.
     position: Option<DirectoryPosition>,
 }
@@ -107,6 +117,10 @@ struct World {
     told: Content,
     /// The writes that the owner has decided against, in the knowledge of a copy that has them.
     given_up: Content,
+    /// The writes that a fresh start has left in their line of snapshots, where no prune may touch them.
+    set_aside: Content,
+    /// A return has started the app on older data, with a warning.
+    has_returned_behind: bool,
     reached: BTreeSet<&'static str>,
 }
 
@@ -122,7 +136,7 @@ impl World {
             host: CLUSTER.to_owned(),
             ..Snapshot::default()
         });
-        world.up(0);
+        world.up(0, None);
         world.write();
         world.back_up(false);
         world
@@ -162,6 +176,9 @@ impl World {
     fn remains(&mut self) -> Remains {
         if self.is_running || !self.present().is_empty() {
             return Remains::Data;
+        }
+        if self.home().has_sample {
+            return Remains::NewFiles(1);
         }
         Remains::Nothing(0)
     }
@@ -241,6 +258,7 @@ impl World {
             ..Snapshot::default()
         });
         self.home().position = Some(snapshot.directory_position());
+        self.home().has_sample = false;
         self.stored.insert(snapshot.id.clone(), content);
         self.warn(newer);
         Some(snapshot)
@@ -262,17 +280,79 @@ impl World {
         self.is_running = true;
     }
 
-    fn up(&mut self, node: usize) {
+    /// `brings_back` is the owner's choice, if the command has one.
+    fn up(&mut self, node: usize, brings_back: Option<bool>) {
         let (is_new, uid) = (self.binding.is_none(), self.next());
         self.binding.get_or_insert(Binding {
             uid,
             node,
             newer: None,
         });
-        if !self.follows(OldRule::UpComparesNothing) {
-            self.check_start(is_new);
+        if self.follows(OldRule::UpComparesNothing) {
+            return self.start();
+        }
+
+        let missed = self.find_newer_data(is_new);
+        let missed = missed.filter(|_| !self.follows(OldRule::UpOnlyWarns));
+        let lacking = &self.backed_up() - &self.present();
+        match (missed, brings_back) {
+            (None, _) => self.check_start(is_new),
+            (Some(_), None) => {
+                self.binding.take_if(|_| is_new);
+                self.reached.insert("up changes nothing");
+                return;
+            }
+            (Some(snapshot), Some(true)) => {
+                // A snapshot is declined only if it has diverged from this one.
+                let mut declined = self.present();
+                for other in self
+                    .snapshots
+                    .iter()
+                    .filter(|other| other.behind != snapshot.behind)
+                {
+                    declined.extend(self.stored.get(&other.id).into_iter().flatten());
+                }
+                self.replace(&snapshot, declined);
+                self.reached.insert("up brings the data back");
+            }
+            (Some(snapshot), Some(false)) => {
+                let mut line = self.snapshots.iter();
+                if line.rfind(|other| other.static_uid == snapshot.static_uid) == Some(&snapshot) {
+                    self.set_aside = self.stored[&snapshot.id].clone();
+                }
+                self.check_start(is_new);
+                self.home().files.get_or_insert_default();
+                self.back_up(true);
+                self.given_up.extend(lacking);
+                self.reached.insert("up starts afresh");
+            }
         }
         self.start();
+    }
+
+    /// The snapshot about which the owner has to choose.
+    fn find_newer_data(&mut self, is_new: bool) -> Option<Snapshot> {
+        let (volume, copies) = (self.volume()?, self.copies());
+        let (remains, position) = (self.remains(), self.home().position.clone());
+        let is_empty = remains == Remains::Nothing(0) || copies.is_wiped(&volume, remains);
+        let newer = copies.missed_by_start(&volume, position.as_ref(), is_empty)?;
+        let snapshot = copies.run_of(&volume.name, &newer.run)?.clone();
+
+        // Writes and snapshots are numbered in one series.
+        let taken: u64 = snapshot.id.parse().unwrap();
+        let shortfall = if is_new {
+            Shortfall::Unclaimed
+        } else if self.is_running || self.present().iter().any(|write| *write > taken) {
+            Shortfall::Diverged
+        } else if is_empty {
+            Shortfall::Lost
+        } else {
+            Shortfall::Outdated
+        };
+        if remains == Remains::NewFiles(1) {
+            self.reached.insert("up finds a fresh checkout");
+        }
+        shortfall.needs_choice().then_some(snapshot)
     }
 
     fn check_start(&mut self, is_new: bool) {
@@ -327,6 +407,8 @@ impl World {
 
     fn return_app(&mut self, age: usize) -> Option<()> {
         self.binding = Some(self.removed.iter().nth_back(age)?.clone());
+        // It may go on with that line.
+        self.set_aside.clear();
         if self.follows(OldRule::AReturnTakesWhatIsThere) {
             self.binding.as_mut()?.uid = self.next();
         } else {
@@ -339,6 +421,7 @@ impl World {
             let newer = copies.newer_than(&volume, self.home().position.as_ref());
             self.reached
                 .extend(newer.is_some().then_some("a return is behind"));
+            self.has_returned_behind |= newer.is_some();
             self.warn(newer);
         }
         self.start();
@@ -416,7 +499,7 @@ impl World {
             .retain(|snapshot| !plan.snapshots.contains(snapshot.id.as_str()));
         self.reached
             .extend((!plan.snapshots.is_empty()).then_some("a prune"));
-        let lost = &(&before - &self.backed_up()) - &self.given_up;
+        let lost = &(&before - &self.backed_up()) - &(&self.given_up - &self.set_aside);
         if lost.is_empty() {
             return Ok(());
         }
@@ -436,6 +519,21 @@ impl World {
         Err(Breach::RunsWithout(lacking))
     }
 
+    /// No warning counts for a project that `up` has started.
+    fn check_up(&mut self, node: usize, brings_back: Option<bool>) -> Result<(), Breach> {
+        let was_running = self.is_running;
+        self.up(node, brings_back);
+        if was_running || !self.is_running {
+            return Ok(());
+        }
+        let lacking = &(&self.backed_up() - &self.present()) - &self.given_up;
+        // The app has gone on from older data, since a return has warned of that.
+        if lacking.is_empty() || self.has_returned_behind {
+            return Ok(());
+        }
+        Err(Breach::RunsWithout(lacking))
+    }
+
     /// Files that vanish below a running app cannot be told from those that it deletes itself.
     fn is_in_use(&self, node: usize) -> bool {
         self.is_running && self.binding.as_ref().is_some_and(|own| own.node == node)
@@ -448,13 +546,19 @@ impl World {
             Event::BackUp => drop(self.back_up(false)),
             Event::Prune => self.prune()?,
             Event::Down => self.is_running = false,
-            Event::Up(node) => self.up(node),
+            Event::Up(node) => self.check_up(node, None)?,
+            Event::UpWithYes(node) => self.check_up(node, Some(true))?,
+            Event::UpWithFresh(node) => self.check_up(node, Some(false))?,
             Event::Move => drop(self.move_app()),
             Event::Remove => self.remove(),
             Event::Return(age) if self.binding.is_none() => drop(self.return_app(age)),
             Event::DeleteFolder(node) if !self.is_in_use(node) => self.machines[node].files = None,
             Event::Wipe(node) if !self.is_in_use(node) => {
                 self.machines[node].files = Some(Content::new());
+            }
+            Event::CheckOut(node) if !self.is_in_use(node) => {
+                self.machines[node].files = Some(Content::new());
+                self.machines[node].has_sample = true;
             }
             Event::Restore => drop(self.restore()),
             Event::TakeNewer => drop(self.take_newer()),
@@ -469,7 +573,7 @@ fn draw(seed: u64) -> Vec<Event> {
     let mut random = StdRng::seed_from_u64(seed);
     let event = |_| {
         let one_of_two = random.random_range(0..2);
-        match random.random_range(0..30) {
+        match random.random_range(0..35) {
             0..5 => Event::Write,
             5..10 => Event::BackUp,
             10..12 => Event::Prune,
@@ -482,6 +586,9 @@ fn draw(seed: u64) -> Vec<Event> {
             26 => Event::Wipe(one_of_two),
             27 => Event::Restore,
             28 => Event::TakeNewer,
+            29 => Event::CheckOut(one_of_two),
+            30..33 => Event::UpWithYes(one_of_two),
+            33 => Event::UpWithFresh(one_of_two),
             _ => Event::KeepPresent,
         }
     };
@@ -508,7 +615,7 @@ fn shrink(mut events: Vec<Event>) -> Vec<Event> {
 }
 
 #[test]
-fn the_newest_data_is_running_or_the_owner_was_told_where_it_is() {
+fn the_newest_data_runs_or_the_command_asked_or_failed() {
     let mut reached = BTreeSet::new();
     let mut breaches = BTreeSet::new();
     for events in (0..SEEDS).map(draw) {
@@ -532,8 +639,12 @@ fn the_newest_data_is_running_or_the_owner_was_told_where_it_is() {
             "a return is behind",
             "the owner keeps the present data",
             "the owner takes the newer data",
+            "up brings the data back",
+            "up changes nothing",
+            "up finds a fresh checkout",
             "up finds an empty directory",
             "up finds an outdated directory",
+            "up starts afresh",
         ]
     );
 }
@@ -552,6 +663,8 @@ fn version_0_7_breaks_that_in_each_of_these_accidents() {
     for events in [
         &[Down, DeleteFolder(0), Up(0)][..],
         &[Down, Wipe(0), BackUp, Up(0)],
+        &[Down, CheckOut(0), UpWithYes(0)],
+        &[Remove, CheckOut(0), Up(0)],
         &[Down, Wipe(0), BackUp, BackUp, BackUp, BackUp, Prune],
         &[Down, Wipe(0), Move, Up(1)],
         &[Remove, DeleteFolder(0), Up(0)],

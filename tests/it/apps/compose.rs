@@ -9,6 +9,7 @@ mod machines;
 mod moving;
 mod oracle;
 mod project;
+mod retention;
 mod round_trip;
 mod sharing;
 

@@ -165,8 +165,8 @@ pub(crate) fn restore_arguments() -> [Arg; 6] {
         Arg::new(FILES)
             .long(FILES)
             .action(ArgAction::SetTrue)
-            .conflicts_with_all([volume::AT, volume::PATH, "include"])
-            .help("Restore only a Compose project's own missing files, such as compose.yaml and .env"),
+            .conflicts_with_all([volume::PATH, "include"])
+            .help("Restore only a Compose project's own files, such as compose.yaml and .env: the missing ones, or with --at all"),
         undo::include_argument(),
         volume::yes_argument(),
     ]

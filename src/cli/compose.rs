@@ -448,6 +448,11 @@ impl Invocation<'_> {
             node: self.text("node"),
             hosts: texts(self.arguments, "host"),
             left_out,
+            included: Vec::from_iter(
+                texts(self.arguments, "include")
+                    .iter()
+                    .map(|path| self.files.working_dir.join(path).components().collect()),
+            ),
             replicated: self.flag("replicated"),
             confirms_routes: self.flag("confirm-routes"),
         })

@@ -175,6 +175,9 @@ fn up() -> Command {
     ])
     .args(placement())
     .args([
+        option("include", "DIR")
+            .action(ArgAction::Append)
+            .help("Back up this read-only mount as a volume, whatever its size and its node's link; it stays one"),
         flag(
             "replicated",
             "Copy the data into replicated volumes, now and at every later up",

@@ -54,6 +54,8 @@ pub(super) const CONTROLLER: Component = Component {
                 "list apps deployments,replicasets,statefulsets,daemonsets,controllerrevisions",
                 "list batch jobs,cronjobs",
                 "get,patch - namespaces kube-system",
+                // For the node of a Compose project.
+                "get - namespaces",
                 EVENTS,
             ],
         },
@@ -69,6 +71,9 @@ pub(super) const CONTROLLER: Component = Component {
                 "list,watch rbac.authorization.k8s.io rolebindings",
                 // A deleted node loses its access to those files.
                 "list,watch,delete rbac.authorization.k8s.io roles",
+                // A project that version 0.8 has started gets the key of its files. RBAC lets only a reader grant that.
+                "get,create rbac.authorization.k8s.io roles,rolebindings",
+                "get - secrets",
             ],
         },
     ]),

@@ -17,11 +17,12 @@ use serde::Serialize;
 
 pub use parts::cluster::{Cluster, ClusterError};
 pub use parts::dialog::{Console, Dialog};
+pub use parts::file_backups::{FileBackupError, Occasion, back_up_files};
 pub use parts::hold::{HoldError, Holds};
 pub use parts::operation::Operation;
 pub use parts::project_files::{
     FileSelection, delete_orphaned_files, file_title, outdated_project_files, save_project_files,
-    share_file_key,
+    share_file_key, survey_project_files,
 };
 pub use parts::tasks::{TaskError, Tasks};
 pub use sampan_volumes_backup_core::plan::apps::AppContents;

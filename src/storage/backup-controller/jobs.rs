@@ -50,7 +50,9 @@ pub(super) struct Jobs {
 /// Whether a command waits for a backup on one of these nodes.
 pub(super) fn has_waiting_command(nodes: &[Arc<Node>]) -> bool {
     let mut tasks = nodes.iter().flat_map(|node| task::tasks(node));
-    tasks.any(|(_, task)| !task.is_background && matches!(task.action, Action::Backup { .. }))
+    tasks.any(|(_, task)| {
+        !task.is_background && matches!(task.action, Action::Backup { .. } | Action::BackUpFiles(_))
+    })
 }
 
 pub(super) fn failures(config: &Config) -> impl Iterator<Item = String> {

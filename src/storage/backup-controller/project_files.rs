@@ -6,10 +6,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_client::runtime::{self, EventNote, Plan, Step, WriteMode};
 use sampan_client::{Client, Error, ObjectKey, nodes};
 use sampan_types::backup::RECOVER_IN_USE;
+use sampan_volumes_backup_core::file_snapshot::FileChoice;
 use sampan_volumes_backup_core::project_files::RecordLocation;
 use sampan_volumes_backup_core::task::{self, Action, Outcome};
 use sampan_volumes_backup_repository::config::Config;
@@ -18,13 +20,18 @@ use serde_json::{Value, json};
 use crate::tasks::{Observed, RECHECK, plan, wait};
 use crate::timeouts::{ending, max_age};
 
+#[path = "file_backups.rs"]
+mod check;
 const KEY_PREFIX: &str = "restore.";
+/// The time that the owner has named for the restore, if any.
+const TIME_KEY: &str = "restore-files-at";
 const UNTRIED: &str = "untried";
 const AWAITS_VOLUMES: &str = "awaits-volumes";
 const FAILED_PREFIX: &str = "failed: ";
 
 /// Marks all records as yet to be written.
 pub(super) async fn begin(client: &Client) -> Result<(), Error> {
+    let at: Option<Timestamp> = None;
     let records = RecordLocation::list(client, None).await?;
     if records.is_empty() {
         return Ok(());
@@ -32,7 +39,9 @@ pub(super) async fn begin(client: &Client) -> Result<(), Error> {
     let keys = records
         .iter()
         .map(|record| (format!("{KEY_PREFIX}{}", record.name), UNTRIED));
-    Config::write(client, Value::from_iter(keys)).await
+    let mut change = Value::from_iter(keys);
+    change[TIME_KEY] = json!(at);
+    Config::write(client, change).await
 }
 
 /// The names of the records that are yet to be written, each with its state.
@@ -119,6 +128,10 @@ impl FilePlanner {
         let action = Action::RestoreFiles {
             record: record.name.clone(),
             unrestored,
+            choice: FileChoice {
+                at: config.text(TIME_KEY).parse().ok(),
+                ..FileChoice::default()
+            },
         };
         Some(seen.post(&record.node, action))
     }

@@ -16,6 +16,7 @@ use sampan_volumes::local_storage::trash::TrashedVolume;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::file_snapshot::{FileBackup, FileChoice, FileCoverage};
 use crate::overlap::Overlap;
 use crate::plan::start::MissedSnapshot;
 use crate::random_id;
@@ -112,6 +113,12 @@ pub struct FileReport {
     pub missing: SomePaths,
     /// Some files lie in a volume that waits for its snapshot.
     pub awaits_volumes: bool,
+    /// The paths that differed from the snapshot. [`Outcome::replaced`] says where they are now.
+    #[serde(skip_serializing_if = "SomePaths::is_empty")]
+    pub set_aside: SomePaths,
+    /// The files were to be replaced, and have no snapshot of that time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_snapshot: bool,
 }
 
 impl FileReport {
@@ -313,10 +320,14 @@ pub enum Action {
         volume: String,
         path: PathBuf,
     },
-    /// Writes the missing files of a project's record, except inside the `unrestored` volumes.
+    /// Takes a snapshot of a project's own files, unless they are unchanged. Since 0.9.
+    BackUpFiles(FileBackup),
+    /// Writes a project's files from their snapshots and their record, except inside the `unrestored` volumes.
     RestoreFiles {
         record: String,
         unrestored: Vec<PathBuf>,
+        #[serde(default, skip_serializing_if = "FileChoice::is_default")]
+        choice: FileChoice,
     },
     /// Reports the files of a project that differ from its record, apart from those at or below the `ignored` paths.
     CompareFiles {
@@ -357,6 +368,7 @@ impl Action {
             Self::ListUpdates { .. } => "listing the updates",
             Self::SnapshotUpdate { .. } | Self::SnapshotForClient { .. } => "taking a snapshot",
             Self::FetchUpdate { .. } => "fetching the snapshot",
+            Self::BackUpFiles(_) => "reading the project's files",
             Self::RestoreFiles { .. } => "writing the project's files",
             Self::CompareFiles { .. } => "comparing the project's files",
             Self::CheckArrival { .. } => "checking the directories and disks",
@@ -368,6 +380,7 @@ impl Action {
     pub fn is_query(&self) -> bool {
         match self {
             Self::FindOverlaps { paths, .. } => !paths.is_empty(),
+            Self::BackUpFiles(request) => request.is_dry_run,
             Self::CheckTrashSpace { .. }
             | Self::CheckStart { .. }
             | Self::FindNewerData { .. }
@@ -407,6 +420,7 @@ impl Action {
             | Self::CheckTrashSpace { .. }
             | Self::FindOverlaps { .. }
             | Self::ListUpdates { .. }
+            | Self::BackUpFiles(_)
             | Self::RestoreFiles { .. }
             | Self::CompareFiles { .. }
             | Self::CheckArrival { .. }
@@ -490,6 +504,9 @@ pub struct Outcome {
     /// The response to [`Action::RestoreFiles`] and [`Action::CompareFiles`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<FileReport>,
+    /// The response to [`Action::BackUpFiles`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file_coverage: Option<FileCoverage>,
     /// The response to [`Action::FindNewerData`], by the `NAMESPACE/NAME` of the claims.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub missed: BTreeMap<String, MissedSnapshot>,

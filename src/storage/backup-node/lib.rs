@@ -274,9 +274,12 @@ impl TaskRun<'_> {
                 update,
             } => self.install_update(destination, update).await,
             Action::Retire { volume, path } => self.retire(volume, path).await,
-            Action::RestoreFiles { record, unrestored } => {
-                self.restore_files(&record, unrestored).await
-            }
+            Action::BackUpFiles(request) => self.back_up_files(request).await,
+            Action::RestoreFiles {
+                record,
+                unrestored,
+                choice,
+            } => self.restore_files(&record, unrestored, choice).await,
             Action::CompareFiles { record, ignored } => self.compare_files(&record, &ignored).await,
             Action::CheckArrival {
                 volumes,

@@ -15,6 +15,7 @@ use crate::TaskRun;
 use crate::fetch::Directory;
 use crate::freezer::PodCgroup;
 use crate::static_volume::excludes::Excludes;
+use crate::static_volume::links;
 
 impl TaskRun<'_> {
     pub(super) async fn check_is_unused(&self, destination: &Destination) -> anyhow::Result<()> {
@@ -50,6 +51,7 @@ impl TaskRun<'_> {
             self.worker.settings.clone(),
         );
         blocking(move || {
+            links::check(&volume)?;
             prepare(&volume).with_context(|| format!("cannot use {}", volume.path.display()))?;
             Excludes::of(&volume, &settings, repository.directory())
         })
@@ -95,13 +97,17 @@ impl TaskRun<'_> {
 
     pub(super) async fn directory(&self, destination: &Destination) -> anyhow::Result<Directory> {
         let (name, path) = (destination.volume.clone(), self.path_of(destination).await?);
-        let Some(volume) = Volume::get(&self.client, &name).await?.filter(|volume| {
+        let Some(mut volume) = Volume::get(&self.client, &name).await?.filter(|volume| {
             volume.is_static && (volume.node == self.worker.name || destination.keeps_path)
         }) else {
             self.check_holds_no_backups(&path).await?;
             return blocking(move || Ok(Directory::new(&name, &path))).await;
         };
         self.check_is_unused(destination).await?;
+        // A volume that arrives is not held to the links of its former node.
+        volume.node.clone_from(&self.worker.name);
+        let linked = volume.clone();
+        blocking(move || links::restore(&linked)).await?;
         if let Some(key) = self.worker.key_for(&volume).await? {
             return blocking(move || {
                 sampan_util::fstab::check_volume(&path)?;

@@ -23,6 +23,7 @@ use crate::fetch::Directory;
 use crate::single_file::FileKey;
 use crate::static_volume::content::{self, Content};
 use crate::static_volume::excludes::{self, Excludes};
+use crate::static_volume::links;
 
 impl TaskRun<'_> {
     pub(super) async fn recover_static(
@@ -45,6 +46,7 @@ impl TaskRun<'_> {
         let may_run = !pods.is_empty() || volume.recovery() == Some(RECOVER_IN_USE);
         let surveyed = volume.clone();
         let survey = blocking(move || {
+            links::restore(&surveyed)?;
             let outer = without_nested(surveyed, &nested)?;
             Ok((may_run || has_own_files(&outer)?, outer))
         });

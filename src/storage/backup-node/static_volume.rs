@@ -5,6 +5,7 @@
 
 pub(crate) mod content;
 pub(crate) mod excludes;
+pub(crate) mod links;
 
 use std::fs::{self, File};
 use std::io;

@@ -14,6 +14,7 @@ pub mod listing;
 pub mod lock;
 pub mod maintenance;
 pub mod offsite;
+pub mod project_files;
 pub mod receipt;
 pub mod restic;
 pub mod setup;

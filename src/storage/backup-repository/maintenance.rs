@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::config::{CHECKED_PART, Config, DAMAGE};
 use crate::restic::{Call, Error, Restic};
-use crate::{NotSetUp, blocking, owner_password};
+use crate::{NotSetUp, blocking, owner_password, project_files};
 
 pub(super) const MAX_IDS_PER_CALL: usize = 1000;
 pub(super) const CHECK_PARTS: u32 = 20;
@@ -33,6 +33,7 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
     let mut listing = blocking(move || lister.list_verified()).await?;
     let mut before_updates = std::mem::take(&mut listing.before_updates);
     before_updates.retain(|snapshot| !listing.unreadable.may_need(snapshot));
+    let files = std::mem::take(&mut listing.project_files);
     let copies = restic.copies(listing);
     retention::check_listing(&copies, &recorded, has_backup).context("nothing was pruned")?;
 
@@ -58,8 +59,11 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
         Timestamp::now(),
     );
     Config::write(client, json!({DELETED: json!(deleted).to_string()})).await?;
+    let cluster = &restic.repository.cluster;
+    let projects = project_files::count_deleted(client, &config, &files, cluster, &policy).await?;
     blocking(move || {
         expire_updates(&restic, before_updates)?;
+        project_files::expire(&restic, &files, &copies.unreadable, &policy, &projects)?;
         expire(
             &restic,
             &all,

@@ -273,7 +273,11 @@ pub async fn copy(client: &Client, first: Restic, policy: Policy) -> anyhow::Res
         let listing = first.list()?;
         let all = listing.clone().restorable();
         // An unreadable copy is made again.
-        let copies = second.list()?.snapshots;
+        let list_copies = || {
+            let copies = second.list()?;
+            anyhow::Ok([copies.snapshots, copies.project_files].concat())
+        };
+        let copies = list_copies()?;
         anyhow::ensure!(
             !all.iter()
                 .any(|one| copies.iter().any(|copy| copy.id == one.id)),
@@ -285,8 +289,11 @@ pub async fn copy(client: &Client, first: Restic, policy: Policy) -> anyhow::Res
             &first.repository.cluster,
             began.to_zoned(sampan_util::clock::local_zone()),
         );
-        let expired = retention::plan(&all, &policy, cluster, &BTreeSet::new(), &now).snapshots;
-        let wanted = worth_copying(&all, cluster, &expired);
+        let mut wanted = Vec::new();
+        for kind in [&all, &listing.project_files] {
+            let expired = retention::plan(kind, &policy, cluster, &BTreeSet::new(), &now).snapshots;
+            wanted.extend(worth_copying(kind, cluster, &expired));
+        }
         let mut seen = BTreeSet::new();
         let ids = missing(&wanted, &copies)
             .into_iter()
@@ -307,7 +314,7 @@ pub async fn copy(client: &Client, first: Restic, policy: Policy) -> anyhow::Res
             })?;
         }
         // restic skips a snapshot that it cannot load, and exits with 0.
-        let left = missing(&wanted, &second.list()?.snapshots).len();
+        let left = missing(&wanted, &list_copies()?).len();
         anyhow::ensure!(left == 0, OffsiteError::Incomplete(left));
         listing.whole().map(drop)
     });
@@ -353,6 +360,8 @@ pub async fn maintain(client: &Client, first: Restic) -> anyhow::Result<()> {
         if all.is_empty() {
             return Ok(());
         }
+        let (files, projects) = (&listing.project_files, config.deleted_projects());
+        crate::project_files::expire(&second, files, &listing.unreadable, &policy, &projects)?;
         maintenance::expire(
             &second,
             &all,

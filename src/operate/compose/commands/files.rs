@@ -1,17 +1,24 @@
 //! Keeps a project's own files in the backups, and names those that stay out.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use sampan_volumes_backup_commands::{self as data, FileSelection, file_title};
+use sampan_api::json::Json as _;
+use sampan_types::keys;
+use sampan_volumes_backup_commands::{self as data, Admin, FileSelection, Occasion, file_title};
+use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::project_files::is_below;
+use sampan_volumes_backup_core::real_path::{COMPOSE_REAL_PATH, RealPath};
 
-use super::Session;
 use super::error::Result;
 use super::facts::Survey;
+use super::{Session, refuse};
 use crate::convert;
 use crate::model::Project;
-use crate::plan::{ClaimSource, Options, Plan};
+use crate::plan::{ClaimSource, Facts, Options, Plan};
+
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What backups have of a project's files, for the summary.
 #[derive(Default)]
@@ -59,6 +66,35 @@ pub(super) fn select(project: &Project, plan: &Plan, options: &Options) -> FileS
         skipped: [volumes, options.left_out.clone()].concat(),
         keeps_earlier: !project.disabled.is_empty(),
     }
+}
+
+/// Has these read-only mounts planned like directories that have a claim already, which they keep from then on.
+pub(super) fn include(
+    facts: &mut Facts,
+    project: &Project,
+    options: &Options,
+    included: &[PathBuf],
+) -> Result<()> {
+    let mounted = convert::host_paths(project, &Options::default());
+    let mut refusals = Vec::new();
+    for path in included {
+        let shown = path.to_string_lossy();
+        if !path.starts_with(&project.directory) || mounted.iter().all(|mount| mount.path != *path)
+        {
+            refusals.push(format!(
+                "--include {shown} names no mount in the project's directory"
+            ));
+        } else if is_below(path, &options.left_out) {
+            refusals.push(format!(
+                "{shown} is left out; give --leave-out a list without it"
+            ));
+        } else if let Some(cluster) = &mut facts.cluster {
+            cluster
+                .claims
+                .insert(convert::claim_of_directory(path), shown.into_owned());
+        }
+    }
+    refuse(&refusals)
 }
 
 /// The node whose files are this machine's: the project's own, if that is among them.
@@ -163,10 +199,32 @@ impl Session {
             ));
         }
 
-        for path in reading.files.sources.iter().filter(|path| !is_volume(path)) {
+        let mut kept = reading.files.sources.clone();
+        let omitted = reading.omitted.iter();
+        let mut omitted =
+            BTreeMap::from_iter(omitted.map(|(path, reason)| (path.clone(), reason.to_string())));
+        if let Some(node) = local_node(survey).filter(|_| survey.is_at_home()) {
+            let client = &self.admin.cluster.client;
+            let found = match data::share_file_key(client, &self.namespace, &[node]).await {
+                Ok(()) => data::survey_project_files(client, node, reading.files).await,
+                Err(error) => Err(error),
+            };
+            match found {
+                Ok(coverage) => {
+                    kept = coverage.covered;
+                    omitted.retain(|path, _| !kept.contains(path));
+                    omitted.extend(coverage.uncovered);
+                }
+                Err(error) => self.warn(&format!(
+                    "backups may not read the project's files: {error:#}"
+                )),
+            }
+        }
+
+        for path in kept.iter().filter(|path| !is_volume(path)) {
             match saved.left_out.get_mut(path) {
                 Some(reason) if !survey.is_at_home() => {
-                    "the app mounts the copy on the project's node, whose changes only an `up` there saves"
+                    "the app mounts the copy on the project's node, which backups read once an `up` has run there"
                         .clone_into(reason)
                 }
                 _ => {
@@ -175,14 +233,57 @@ impl Session {
                 }
             }
         }
-        let omitted = reading
-            .omitted
-            .into_iter()
-            .filter(|(path, _)| !is_volume(path));
+        omitted.retain(|path, _| !is_volume(path));
+        saved.left_out.extend(omitted);
         saved
-            .left_out
-            .extend(omitted.map(|(path, omission)| (path, omission.to_string())));
-        saved
+    }
+
+    /// Records where the project's bind mounts lead on this machine, if it is their node.
+    pub(super) async fn record_real_paths(&self, plan: &Plan, survey: &Survey) -> Result<()> {
+        let directory = plan.namespace_object.annotation(keys::COMPOSE_DIRECTORY);
+        let directory = Path::new(directory.unwrap_or_default());
+        for volume in Volume::list(&self.admin.cluster.client).await? {
+            let is_own = volume.is_bind_mount() && volume.claim.namespace == self.namespace;
+            if !is_own || !survey.local_nodes.contains(&volume.node) {
+                continue;
+            }
+            match RealPath::observe(&volume, directory) {
+                Ok(present) if RealPath::of(&volume).as_ref() == Some(&present) => {}
+                Ok(present) => {
+                    let text = present.annotation();
+                    self.annotate(
+                        "PersistentVolume",
+                        &volume.name,
+                        COMPOSE_REAL_PATH,
+                        Some(&text),
+                    )
+                    .await?;
+                }
+                Err(error) => self.warn(&format!(
+                    "cannot tell where {} leads: {error}",
+                    volume.path.display()
+                )),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the files before an update. A repository that is down or slow must not hold that up, and the record has the
+    /// small ones already.
+    pub(super) async fn back_up_files(&self) {
+        let Admin { cluster, tasks, .. } = &self.admin;
+        let backup = data::back_up_files(&cluster.client, tasks, &self.namespace, Occasion::Backup);
+        let reason = match tokio::time::timeout(SNAPSHOT_TIMEOUT, backup).await {
+            Ok(Ok(_)) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => {
+                self.admin.abandon().await;
+                "it would take over a minute".to_owned()
+            }
+        };
+        self.note(&format!(
+            "The project's files get their snapshot with the next backup, and not now: {reason}"
+        ));
     }
 }
 

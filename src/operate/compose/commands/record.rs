@@ -1,16 +1,19 @@
 //! What later runs remember of a project: annotations of its Namespace, and the key of its digests.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
 use sampan_types::keys;
+use sampan_volumes_backup_core::inventory::{COMPOSE_HOST_PATHS, record_lines};
 use serde_json::{Value, json};
 
 use super::Session;
 use super::api::label;
 use super::error::{CommandError, Result};
+use super::rollout::service_name;
 use crate::model::Project;
-use crate::plan::{HostRoute, Options, PROJECT_LABEL};
+use crate::plan::{HostRoute, Options, PROJECT_LABEL, Plan};
 
 const CURRENT_FORMAT: &str = "1";
 /// This Secret has no label of ours, so that `down` keeps it.
@@ -24,6 +27,8 @@ pub struct Choices {
     pub hosts: Vec<String>,
     /// Absolute paths, which replace the earlier ones.
     pub left_out: Option<Vec<PathBuf>>,
+    /// The absolute paths of read-only mounts that become volumes. Their claims remember that.
+    pub included: Vec<PathBuf>,
     pub replicated: bool,
     /// Serves the routes whose login or allow-list may lie in settings that cannot be read.
     pub confirms_routes: bool,
@@ -195,6 +200,29 @@ pub(super) fn remember(
         if !value.is_empty() {
             namespace["metadata"]["annotations"][key] = value.into();
         }
+    }
+}
+
+/// Writes the host paths of the plan's services into its Namespace, where they outlast `down`. A service that is not part of
+/// this run keeps those of `record`, and so do all if it only adds a one-off container.
+pub(super) fn remember_host_paths(
+    plan: &mut Plan,
+    record: &Value,
+    project: &Project,
+    is_one_off: bool,
+) {
+    let recorded = record.annotation(COMPOSE_HOST_PATHS).unwrap_or_default();
+    let is_kept = |line: &&str| {
+        let service = line.split(' ').next().unwrap_or_default();
+        is_one_off || project.disabled.contains(service)
+    };
+    let mut lines = BTreeSet::from_iter(recorded.lines().filter(is_kept).map(str::to_owned));
+    for workload in plan.workloads.iter().filter(|_| !is_one_off) {
+        lines.extend(record_lines(service_name(workload), &workload.object));
+    }
+    if !lines.is_empty() {
+        let text = Vec::from_iter(lines).join("\n");
+        plan.namespace_object["metadata"]["annotations"][COMPOSE_HOST_PATHS] = text.into();
     }
 }
 

@@ -69,6 +69,7 @@ impl Session {
                 .await?;
             }
         }
+        self.record_real_paths(plan, survey).await?;
         self.remove(users, None).await?;
         for claim in &plan.claims {
             if let Some(copy) = copy_for(claim) {

@@ -191,6 +191,9 @@ impl Session {
         }
         self.close_joined_networks(&plan).await?;
         let is_update = update.is_some();
+        if is_update {
+            self.back_up_files().await;
+        }
         let rolled_out = self.roll_out(&plan, &steps.changes, options, update).await;
         if is_update && matches!(rolled_out, Err(CommandError::ServiceFailed { .. })) {
             self.note(&format!(
@@ -216,6 +219,12 @@ impl Session {
             .inspect_images(project, survey, options.pull, options.dry_run)
             .await?;
 
+        files::include(
+            &mut facts,
+            project,
+            &survey.options,
+            &options.choices.included,
+        )?;
         facts.data_files = self.data_files(project, survey, &facts, options).await?;
 
         let mut plan = facts::plan(project, &survey.options, &facts)?;
@@ -239,6 +248,8 @@ impl Session {
             &survey.options,
             project,
         );
+        let is_one_off = options.one_off.is_some();
+        record::remember_host_paths(&mut plan, &survey.record, project, is_one_off);
         user::remember(
             &mut plan.namespace_object,
             &survey.record,

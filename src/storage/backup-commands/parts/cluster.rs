@@ -89,11 +89,10 @@ impl Cluster {
         let all = ListParams::default();
         let claims: Vec<PersistentVolumeClaim> = self.client.list(None, &all).await?;
         let pods: Vec<Pod> = self.client.list(None, &all).await?;
-        Ok(coverage::uncovered(
-            &claims,
-            &self.client.list(None, &all).await?,
-            &pods,
-        ))
+        let volumes = self.client.list(None, &all).await?;
+        let mut uncovered = coverage::uncovered(&claims, &volumes, &pods);
+        uncovered.extend(self.gaps_of_projects().await?);
+        Ok(uncovered)
     }
 
     pub(crate) async fn pods(&self, namespace: &str) -> Result<Vec<Pod>, Error> {

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, Secret};
 use sampan_api::json::Json as _;
+use sampan_api::link::Link;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, DeleteOptions, Patch, optional};
-use sampan_message::{Title, command};
-use sampan_types::app::AppKind;
+use sampan_message::{Title, Untrusted, command};
 use sampan_types::backup::RECOVER_IN_USE;
 use sampan_types::keys;
+use sampan_volumes_backup_core::file_snapshot::{FileChoice, FileCoverage};
 use sampan_volumes_backup_core::project_files::{
     ProjectFiles, RecordError, RecordLocation, grant_to_home, is_below,
 };
@@ -19,9 +20,10 @@ use sampan_volumes_backup_core::workloads::target;
 use sampan_volumes_backup_core::{Volume, file_key};
 use sampan_volumes_backup_node::project_files::read::{self, Reading};
 use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::project_files::FileStatus;
 use sampan_volumes_backup_repository::{NAMESPACE, blocking};
 
-use crate::{AppContents, Dialog, Tasks};
+use crate::{Dialog, Tasks};
 
 const FIELD_MANAGER: &str = "sampan-project-files";
 
@@ -84,9 +86,22 @@ pub async fn save_project_files(
     // Always, since an interrupted run may have left only the Secret.
     store_files(client, &location, &reading.files).await?;
     if earlier.as_ref() != Some(&reading.files) && Config::load(client).await?.policy().is_some() {
+        // This makes their snapshot due.
+        Config::write(client, FileStatus::change(project, None)).await?;
         Config::request_backup(client).await?;
     }
     Ok(reading)
+}
+
+/// What the backups on this machine, which is `node`, will have of the paths of its record.
+pub async fn survey_project_files(
+    client: &Client,
+    node: &str,
+    record: ProjectFiles,
+) -> anyhow::Result<FileCoverage> {
+    let node: Node = client.get(None, node).await?;
+    let is_metered = sampan_client::site::location(&node).link == Link::Metered;
+    blocking(move || sampan_volumes_backup_node::project_files::survey(record, is_metered)).await
 }
 
 /// The files that `up` is about to apply from this machine, which is `node`, although an `up` on another node has since
@@ -141,7 +156,7 @@ pub(crate) async fn store_files(
     Ok(())
 }
 
-/// Creates the key of the project's single files if it has none, and lets only these nodes read it.
+/// Creates the key of the project's files if it has none, and lets only these nodes read it.
 pub async fn share_file_key(client: &Client, project: &str, nodes: &[&str]) -> anyhow::Result<()> {
     match client.create(&file_key::generate(project)).await {
         Err(error) if error.is_already_exists() => {}
@@ -194,6 +209,7 @@ pub(crate) async fn restore_project_files(
     dialog: &Dialog,
     project: &str,
     is_only_at_home: bool,
+    choice: &FileChoice,
 ) -> anyhow::Result<FileRestore> {
     let mut records = RecordLocation::list(client, Some(project)).await?;
     if !records.is_empty() {
@@ -211,7 +227,7 @@ pub(crate) async fn restore_project_files(
         ..FileRestore::default()
     };
     for record in &records {
-        match restore_files_on(client, tasks, dialog, record).await {
+        match restore_files_on(client, tasks, dialog, record, choice).await {
             Ok(mut report) => {
                 // The restore of those volumes is under way, and reports by itself.
                 report.awaits_volumes &= !is_only_at_home;
@@ -226,35 +242,22 @@ pub(crate) async fn restore_project_files(
     Ok(restore)
 }
 
-pub(crate) async fn restore_files_of(
-    client: &Client,
-    tasks: &Tasks,
-    dialog: &Dialog,
-    app: &AppContents,
-) {
-    if app.app.kind == AppKind::ComposeProject {
-        restore_and_note_files(client, tasks, dialog, &app.app.namespace).await;
-    }
-}
-
-/// Like [`restore_project_files`], beside other work that must go on.
+/// Like [`restore_project_files`] on the project's node, beside other work that must go on. Returns the failures.
 pub(crate) async fn restore_and_note_files(
     client: &Client,
     tasks: &Tasks,
     dialog: &Dialog,
     project: &str,
-) {
-    let restore = restore_project_files(client, tasks, dialog, project, true)
-        .await
-        .unwrap_or_else(|error| FileRestore {
-            errors: vec![format!("cannot restore the project's own files: {error:#}")],
-            ..FileRestore::default()
-        });
-    for line in restore.lines {
-        dialog.note(&line);
-    }
-    for error in restore.errors {
-        dialog.note(&format!("warning: {error}"));
+    choice: &FileChoice,
+) -> Vec<String> {
+    match restore_project_files(client, tasks, dialog, project, true, choice).await {
+        Ok(restore) => {
+            for line in &restore.lines {
+                dialog.note(line);
+            }
+            restore.errors
+        }
+        Err(error) => vec![format!("cannot restore the project's own files: {error:#}")],
     }
 }
 
@@ -263,6 +266,7 @@ pub(crate) async fn restore_files_on(
     tasks: &Tasks,
     dialog: &Dialog,
     record: &RecordLocation,
+    choice: &FileChoice,
 ) -> anyhow::Result<FileReport> {
     let mut volumes = Volume::list(client).await?;
     let mut saved_files = volumes.clone();
@@ -277,9 +281,23 @@ pub(crate) async fn restore_files_on(
     let action = Action::RestoreFiles {
         record: record.name.clone(),
         unrestored: volumes.into_iter().map(|volume| volume.path).collect(),
+        choice: choice.clone(),
     };
     let outcome = tasks.run(&record.node, action).await?;
     let report = outcome.files.context("the node has sent no report")?;
+    if let Some(aside) = &outcome.replaced {
+        dialog.note(&format!(
+            "Set aside on node {}, in {}: {}.",
+            record.node,
+            Untrusted::new(&aside.to_string_lossy()),
+            report.set_aside
+        ));
+    }
+    if let Some(at) = choice.at.filter(|_| report.lacks_snapshot) {
+        dialog.note(&format!(
+            "The project's own files stay as they are, because they have no snapshot from before {at:.0}."
+        ));
+    }
 
     for volume in saved_files
         .iter()

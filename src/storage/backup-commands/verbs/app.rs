@@ -11,15 +11,17 @@ use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::file_snapshot::FileChoice;
+use sampan_volumes_backup_core::inventory::{Access, ClaimCoverage, Inventory};
 use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::plan::users::other_writers;
 use sampan_volumes_backup_core::plan::{restore, runs};
-use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::task::{Captured, Extent};
 use sampan_volumes_backup_core::update::record::UpdateKind;
 use sampan_volumes_backup_repository::config::Config;
 
 use crate::parts::choice::{describe_rivals, shortfall};
+use crate::parts::file_backups::{back_up_projects, check_has_not_moved};
 use crate::parts::project_files::{FileRestore, restore_project_files};
 use crate::parts::users::users_of;
 use crate::verbs::backup::capture;
@@ -82,9 +84,17 @@ pub async fn back_up_app(
             .into_iter()
             .filter_map(|(_, volume)| volume),
     );
-    anyhow::ensure!(!volumes.is_empty(), "{} has no volume to back up", app.app);
+    let is_project = app.app.kind == AppKind::ComposeProject;
+    anyhow::ensure!(
+        is_project || !volumes.is_empty(),
+        "{} has no volume to back up",
+        app.app
+    );
     let mut captured = Vec::new();
     let mut errors = Vec::new();
+    if is_project {
+        errors = back_up_projects(&cluster.client, tasks, &[&app.app.namespace]).await?;
+    }
     for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
         let own = Vec::from_iter(
             volumes
@@ -107,52 +117,61 @@ pub async fn targets(
     app: &AppContents,
     included: &[String],
 ) -> anyhow::Result<Vec<Target>> {
+    let inventory = cluster.inventory(app, None).await?;
+    Ok(targets_of(dialog, app, inventory, included))
+}
+
+/// Like [`targets`], with the app's inventory at hand.
+pub(crate) fn targets_of(
+    dialog: &Dialog,
+    app: &AppContents,
+    inventory: Inventory,
+    included: &[String],
+) -> Vec<Target> {
+    // These are the inventory's written gaps, and what the app keeps in its containers.
     for path in &app.host_paths {
         dialog.note(&format!(
             "{path} is left out, because backups lack what the app writes there."
         ));
     }
-    let volumes = cluster.volumes().await?;
-    let mut targets = Vec::new();
-    for key in app.claim_keys() {
-        let leave = |why: &str| {
-            dialog.note(&format!(
-                "{} is left out, because {why}.",
-                app.claims[&key.name]
-            ))
-        };
-        let is_bound = cluster
-            .claim(&key)
-            .await?
-            .and_then(|claim| claim.status?.phase)
-            .as_deref()
-            == Some("Bound");
-        match volumes.iter().find(|(volume, _)| volume.claim == key) {
-            Some((volume, Frequency::Never))
-                if !included.iter().any(|name| is_named(volume, name)) =>
-            {
-                leave("it has opted out of backups")
-            }
-            None if is_bound => leave(&format!(
-                "backups do not cover it; see `{}`",
-                command!("sampan volume list")
-            )),
-            found => {
-                let metadata = found.map(|(volume, _)| &volume.object.metadata);
-                if let Some(patterns) =
-                    metadata.and_then(|metadata| annotation(metadata, keys::BACKUP_EXCLUDE))
-                {
-                    let title = &app.claims[&key.name];
-                    dialog.note(&format!(
-                        "These parts of {title} are left out: {}",
-                        Untrusted::new(patterns)
-                    ));
-                }
-                targets.push((key, found.map(|(volume, _)| volume.clone())));
-            }
-        }
+    let gaps = inventory.gaps();
+    for (path, _, reason) in gaps.filter(|(_, item, _)| item.access != Some(Access::Write)) {
+        dialog.note(&format!(
+            "{} is left out, because {}.",
+            Untrusted::new(&path.to_string_lossy()),
+            Untrusted::from_node(reason)
+        ));
     }
-    Ok(targets)
+
+    let mut targets = Vec::new();
+    for (name, coverage) in inventory.claims {
+        let title = &app.claims[&name];
+        let leave = |why: &str| dialog.note(&format!("{title} is left out, because {why}."));
+        let volume = match coverage {
+            ClaimCoverage::OptedOut(volume)
+                if !included.iter().any(|name| is_named(&volume, name)) =>
+            {
+                leave("it has opted out of backups");
+                continue;
+            }
+            ClaimCoverage::Uncovered { .. } => {
+                let list = command!("sampan volume list");
+                leave(&format!("backups do not cover it; see `{list}`"));
+                continue;
+            }
+            ClaimCoverage::Covered(volume) | ClaimCoverage::OptedOut(volume) => Some(volume),
+            ClaimCoverage::NoVolume => None,
+        };
+        let metadata = volume.as_ref().map(|volume| &volume.object.metadata);
+        if let Some(patterns) =
+            metadata.and_then(|metadata| annotation(metadata, keys::BACKUP_EXCLUDE))
+        {
+            let patterns = Untrusted::new(patterns);
+            dialog.note(&format!("These parts of {title} are left out: {patterns}"));
+        }
+        targets.push((ObjectKey::new(&app.app.namespace, &name), volume));
+    }
+    targets
 }
 
 /// Restores the app's volumes from one backup run. Returns the lines of the summary.
@@ -167,9 +186,12 @@ pub async fn restore_app(
         dialog,
         ..
     } = admin;
+    if app.app.kind == AppKind::ComposeProject && !request.only_files {
+        check_has_not_moved(&cluster.client, tasks, &app.app.namespace).await?;
+    }
     let has_only_files = app.claims.is_empty() && app.app.kind == AppKind::ComposeProject;
     if request.only_files || has_only_files {
-        return restore_only_files(&cluster.client, tasks, dialog, app).await;
+        return restore_only_files(&cluster.client, tasks, dialog, app, request.at).await;
     }
     cluster.restic().await?;
 
@@ -232,6 +254,11 @@ pub async fn restore_app(
             .context("nothing was changed")?;
     }
 
+    let is_whole_project =
+        app.app.kind == AppKind::ComposeProject && selection.extent.path.is_none();
+    if let Some(at) = request.at.filter(|_| is_whole_project) {
+        dialog.note(&files_go_back(at));
+    }
     let claims = Vec::from_iter(targets.into_iter().map(|(claim, _)| claim));
     let (restored, errors) = restore(
         admin,
@@ -259,22 +286,36 @@ pub async fn restore_app(
     Ok(lines)
 }
 
+fn files_go_back(at: Timestamp) -> String {
+    format!(
+        "The project's own files and read-only mounts go back to {at:.0}; those that differ are set aside."
+    )
+}
+
 async fn restore_only_files(
     client: &Client,
     tasks: &Tasks,
     dialog: &Dialog,
     app: &AppContents,
+    at: Option<Timestamp>,
 ) -> anyhow::Result<Vec<String>> {
     anyhow::ensure!(
         app.app.kind == AppKind::ComposeProject,
         "{} is no Compose project, and so has no files of its own",
         app.app
     );
+    if let Some(at) = at {
+        dialog
+            .ask(format!("{} Continue?", files_go_back(at)))
+            .await?;
+    }
+    // Only the project's node has the snapshots.
+    let (project, choice) = (&app.app.namespace, FileChoice::of_app(at));
     let FileRestore {
         nodes,
         mut lines,
         errors,
-    } = restore_project_files(client, tasks, dialog, &app.app.namespace, false).await?;
+    } = restore_project_files(client, tasks, dialog, project, at.is_some(), &choice).await?;
     anyhow::ensure!(
         nodes > 0,
         "no `{}` on a node has saved the files of {}",
@@ -282,11 +323,19 @@ async fn restore_only_files(
         app.app
     );
     anyhow::ensure!(errors.len() < nodes, errors.join("\n"));
-    for error in errors {
-        dialog.note(&format!("warning: {error}"));
+    let mut warnings = errors;
+    if at.is_some() {
+        // Otherwise the next restore would bring back what this one has set aside.
+        warnings.extend(back_up_projects(client, tasks, &[project]).await?);
     }
-    if lines.is_empty() {
-        lines.push("No file of the project is missing. To get one back as the last `up` saw it, rename it first.".to_owned());
+    for warning in warnings {
+        dialog.note(&format!("warning: {warning}"));
+    }
+    if lines.is_empty() && at.is_none() {
+        lines.push(
+            "No file of the project is missing. To get back an earlier version, add --at."
+                .to_owned(),
+        );
     }
     Ok(lines)
 }

@@ -3,6 +3,7 @@
 //! The originals stay untouched. Until the PersistentVolumes are replaced, in one recorded step, the app can start on them again.
 
 mod checks;
+mod files;
 #[cfg(test)]
 pub(crate) mod model;
 mod runner;
@@ -13,21 +14,22 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use k8s_openapi::api::core::v1::{Namespace, Node};
+use k8s_openapi::api::core::v1::Node;
+use sampan_api::json::Json as _;
 use sampan_client::Resource as _;
-use sampan_client::nodes::annotation;
 use sampan_message::command;
 use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_util::text::shell_word;
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::plan::app_move::AppMove;
+use sampan_volumes_backup_core::file_snapshot::FileCoverage;
 use sampan_volumes_backup_core::plan::app_move::placement::NewHome;
+use sampan_volumes_backup_core::plan::app_move::{AppMove, MoveFacts};
 use sampan_volumes_backup_core::plan::relocate::{self, MovePlan};
 use sampan_volumes_backup_core::plan::source::Copies;
-use sampan_volumes_backup_core::project_files::{ProjectFiles, RecordLocation};
+use sampan_volumes_backup_core::project_files::{ProjectFiles, RecordLocation, is_below};
 use sampan_volumes_backup_repository::restic::Restic;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::parts::consent;
 use crate::parts::hold::Hold;
@@ -62,6 +64,8 @@ struct Journey<'a> {
     /// A project's node and the record of its files there, unless that is the destination already.
     home: Option<String>,
     files: Option<ProjectFiles>,
+    /// Set if the files move by a snapshot. Without a repository they move by their record, which then has to be current.
+    coverage: Option<FileCoverage>,
     new_home: NewHome,
     plan: AppMove,
     /// The nodes with the app's data that do not respond.
@@ -144,7 +148,7 @@ pub async fn move_app(
         is_project: journey.is_project(),
         has_work: journey.has_work(),
         files: files.as_deref(),
-        has_single_files: !journey.single_files.is_empty(),
+        has_single_files: !journey.single_files.is_empty() || journey.files.is_some(),
         is_committed: hold.is_committed(),
     });
     let operation = Operation::MoveApp {
@@ -166,6 +170,7 @@ pub async fn move_app(
         admin,
         journey: &journey,
         sources: &findings.sources,
+        snapshot: None,
         volumes: Mover::new(
             admin,
             &journey.destination,
@@ -202,12 +207,15 @@ async fn observe_move<'a>(
     })?;
     anyhow::ensure!(tasks.is_alive(to).await?, "node {to} is not ready");
 
-    let mut home = None;
-    let mut files = None;
+    let mut namespace = Value::Null;
     if app.app.kind == AppKind::ComposeProject {
-        let namespace: Namespace = cluster.client.get(None, &app.app.namespace).await?;
-        home = annotation(&namespace.metadata, keys::COMPOSE_HOME_NODE).map(str::to_owned);
+        let found = cluster.get_named("Namespace", &app.app.namespace).await?;
+        namespace = found.unwrap_or_default();
     }
+    let home = namespace
+        .annotation(keys::COMPOSE_HOME_NODE)
+        .map(str::to_owned);
+    let mut files = None;
     if let Some(home) = &home {
         files = ProjectFiles::load(
             &cluster.client,
@@ -215,20 +223,28 @@ async fn observe_move<'a>(
         )
         .await?;
     }
-    if let Some(files) = &mut files {
-        let recorded = request.left_behind.iter().filter(|path| files.covers(path));
-        files.leave_out(&Vec::from_iter(recorded.cloned()));
+    let mut coverage = None;
+    if let Some((files, home)) = files.as_mut().zip(home.as_deref()) {
+        let wanted = Vec::from_iter(files.requested().cloned());
+        let mut recorded = request.left_behind.clone();
+        recorded.retain(|path| is_below(path, &wanted) && !is_below(path, &files.skipped));
+        files.leave_out(&recorded);
+        if home != to {
+            coverage = files::survey(&cluster.client, tasks, files, home, to).await?;
+        }
     }
-    let plan = plan_move(
-        cluster,
+    let plan = plan_move(&MoveFacts {
         app,
-        request,
         destination,
-        &objects,
-        home.as_deref(),
-        files.as_ref(),
-    )
-    .await?;
+        objects: &objects,
+        volumes: &cluster.volumes().await?,
+        home: home.as_deref(),
+        files: files.as_ref(),
+        coverage: coverage.as_ref(),
+        namespace: &namespace,
+        left_behind: &request.left_behind,
+        shared: &request.shared,
+    })?;
     let new_home = NewHome::of(destination, home.as_deref().and_then(node));
     let home = home.filter(|home| home != to);
 
@@ -262,6 +278,7 @@ async fn observe_move<'a>(
         left_behind: &request.left_behind,
         destination: Node::from_tree(destination)?,
         files: files.filter(|_| home.is_some()),
+        coverage,
         home,
         new_home,
         dead,
@@ -371,9 +388,10 @@ fn question(steps: &[AppStep<'_>], journey: &Journey<'_>, remarks: &[String]) ->
     }
     let omitted = journey.files.iter().flat_map(|files| &files.omitted);
     let single_files = journey.single_file_paths();
-    for path in
-        omitted.filter(|path| !plan.host_paths.contains(*path) && !single_files.contains(path))
-    {
+    let covered = journey.coverage.as_ref().map(|found| &found.covered[..]);
+    let is_copied =
+        |path: &PathBuf| single_files.contains(path) || covered.unwrap_or_default().contains(path);
+    for path in omitted.filter(|path| !plan.host_paths.contains(*path) && !is_copied(path)) {
         text += &format!(
             "\n  {} is NOT copied, because backups lack it; an `up` on node {to} needs it",
             path.display()

@@ -10,6 +10,7 @@ use sampan_volumes_backup_core::{Volume, group_of, names, record};
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::config::Config;
 
+use crate::parts::file_backups::back_up_projects;
 use crate::{Cluster, Dialog, RestoredVolume, Tasks};
 
 /// Backs up these claims, or all that have not opted out, each with the other claims of its Pods. One failure does not stop
@@ -47,7 +48,10 @@ async fn back_up_with(
         *frequency != Frequency::Never || claims.contains(&volume.claim)
     });
     let all = Vec::from_iter(all.map(|(volume, _)| volume));
-    let (mut captured, mut errors, mut tried) = (Vec::new(), Vec::new(), Vec::new());
+    // First, so that the time of a volume's snapshot also finds the files.
+    let namespaces = Vec::from_iter(claims.iter().map(|claim| claim.namespace.as_str()));
+    let mut errors = back_up_projects(&cluster.client, tasks, &namespaces).await?;
+    let (mut captured, mut tried) = (Vec::new(), Vec::new());
     for volume in if claims.is_empty() { &all } else { &wanted } {
         if !tried.contains(&volume.name) {
             let mut group = group_of(volume, &all, &cluster.pods(&volume.claim.namespace).await?);

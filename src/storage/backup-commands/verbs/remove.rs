@@ -13,15 +13,20 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use jiff::Timestamp;
 use sampan_client::ObjectKey;
+use sampan_types::app::AppKind;
 use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::file_snapshot::FileCoverage;
 use sampan_volumes_backup_core::plan::removal::space::Backups;
 use sampan_volumes_backup_core::plan::removal::{Disposal, RemovalPlan};
 use sampan_volumes_backup_core::schedule::Frequency;
 
+use crate::parts::file_backups::{FileBackupError, Occasion, back_up_files};
+use crate::parts::node::NodeError;
 use crate::parts::operation::execute;
 use crate::parts::users::users_of;
+use crate::verbs::app::targets_of;
 use crate::verbs::backup::capture;
-use crate::{Admin, AppContents, Cluster, Dialog, Tasks, targets};
+use crate::{Admin, AppContents, Cluster, Dialog, Tasks};
 use report::WayBack;
 use runner::{OptionalJournal, RemovalRunner, delete_record};
 use space::check_trash_space;
@@ -64,7 +69,12 @@ pub async fn remove(
     let evicted = evicted.await.context("nothing was changed")?;
     if request.backups == Backups::Taken {
         // This names what the backup leaves out.
-        targets(cluster, dialog, &plan.app, &[]).await?;
+        let found = read_files(admin, plan, Occasion::Survey).await;
+        let found = found
+            .context(BACKUP_FAILED)
+            .context("nothing was changed")?;
+        let inventory = cluster.inventory(&plan.app, found).await?;
+        targets_of(dialog, &plan.app, inventory, &[]);
     }
 
     let confirmed = steps::plan(plan, request.backups, begun.is_some(), hold.checkpoint())
@@ -110,14 +120,48 @@ pub async fn shared_by_path(
     Ok(shared)
 }
 
+/// Reads the files of a project. Those of a node that is down stay where they are, as its directories do.
+async fn read_files(
+    admin: &Admin,
+    plan: &RemovalPlan,
+    occasion: Occasion,
+) -> Result<Option<FileCoverage>, FileBackupError> {
+    let app = &plan.app.app;
+    if app.kind != AppKind::ComposeProject {
+        return Ok(None);
+    }
+    match back_up_files(
+        &admin.cluster.client,
+        &admin.tasks,
+        &app.namespace,
+        occasion,
+    )
+    .await
+    {
+        Err(FileBackupError::Node(error @ NodeError::NotReady(_))) => {
+            if occasion == Occasion::Survey {
+                admin.dialog.note(&format!(
+                    "What has changed in the project's own files since their last backup is left out, because {error}."
+                ));
+            }
+            Ok(None)
+        }
+        read => read,
+    }
+}
+
 /// Fails unless each volume that goes to the trash has a new snapshot, or has opted out. The others stay where they are,
 /// so their failure is a warning: a directory may have vanished.
-async fn back_up_for_removal(
-    cluster: &Cluster,
-    tasks: &Tasks,
-    dialog: &Dialog,
-    plan: &RemovalPlan,
-) -> anyhow::Result<()> {
+async fn back_up_for_removal(admin: &Admin, plan: &RemovalPlan) -> anyhow::Result<()> {
+    let Admin {
+        cluster,
+        tasks,
+        dialog,
+        ..
+    } = admin;
+    let files = read_files(admin, plan, Occasion::Departure).await;
+    files.context("cannot back up the project's own files")?;
+
     let claims = plan.app.claim_keys();
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     for (volume, frequency) in cluster.volumes().await? {

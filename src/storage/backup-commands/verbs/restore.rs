@@ -95,6 +95,7 @@ pub(crate) async fn restore_pinned(
 
     let plan = steps::plan(request, &facts, hold.checkpoint());
     let mut restorer = Restorer::new(admin, &facts.copies, request.app);
+    restorer.at = request.selection.at;
     if !plan
         .steps()
         .iter()

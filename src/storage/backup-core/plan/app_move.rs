@@ -17,15 +17,13 @@ use serde_json::Value;
 use super::apps::AppContents;
 use super::users::ClusterObjects;
 use crate::Volume;
+use crate::file_snapshot::FileCoverage;
+use crate::inventory::{Access, ClaimCoverage, HostPath, Inventory, InventoryFacts, PathCoverage};
 use crate::project_files::ProjectFiles;
 use crate::schedule::Frequency;
 use crate::update::workload::{self, pod_spec};
 use placement::NewHome;
 
-/// What Pods mount from here belongs to the machine: devices, sockets and the state of the system.
-const MACHINE_PATHS: [&str; 6] = ["/dev", "/proc", "/sys", "/run", "/var/run", "/lib/modules"];
-/// These belong to the machine too, as long as the app only reads them.
-const READ_MACHINE_PATHS: [&str; 6] = ["/boot", "/etc", "/lib", "/opt/vc", "/usr", "/var/log"];
 /// Every node has its own, or gets an empty one.
 const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
@@ -41,6 +39,10 @@ pub struct MoveFacts<'a> {
     pub home: Option<&'a str>,
     /// The record of the project's files on that node.
     pub files: Option<&'a ProjectFiles>,
+    /// What that node has found of them, if they move by a snapshot.
+    pub coverage: Option<&'a FileCoverage>,
+    /// A project's Namespace, or else null.
+    pub namespace: &'a Value,
     /// The paths of `--leave-behind`.
     pub left_behind: &'a [PathBuf],
     /// The paths of `--shared`.
@@ -60,6 +62,8 @@ pub struct AppMove {
     pub host_paths: BTreeSet<PathBuf>,
     /// The project's own files and directories that its Pods mount.
     pub mounted_files: BTreeSet<PathBuf>,
+    /// Those of them that a Pod can write to.
+    pub written_files: BTreeSet<PathBuf>,
     /// The workloads whose Pods move, as `KIND/NAME`.
     pub workloads: BTreeSet<String>,
     /// What the owner should know before agreeing.
@@ -126,7 +130,16 @@ pub fn plan(facts: &MoveFacts) -> Result<AppMove, BTreeSet<Refusal>> {
         used_left_behind: BTreeSet::new(),
     };
     planner.add_claims();
-    planner.add_workloads();
+    let workloads = planner.add_workloads();
+    planner.add_inventory(&Inventory::of(&InventoryFacts {
+        app: facts.app,
+        workloads: &workloads,
+        namespace: facts.namespace,
+        persistent_volumes: &facts.objects.volumes,
+        volumes: facts.volumes,
+        files: facts.files,
+        coverage: facts.coverage,
+    }));
     planner.compare_architectures();
     planner.check_destination_directories();
 
@@ -182,10 +195,7 @@ impl<'a> Planner<'a> {
 
     fn add_claims(&mut self) {
         let MoveFacts {
-            app,
-            objects,
-            destination,
-            ..
+            app, destination, ..
         } = self.facts;
         for (volume, frequency) in self.own_volumes() {
             let excludes =
@@ -217,29 +227,10 @@ impl<'a> Planner<'a> {
                 self.refusals.insert(Refusal::NothingShared(path.clone()));
             }
         }
-
-        // A volume on the network, as on NFS, needs no move.
-        for object in objects
-            .volumes
-            .iter()
-            .filter(|object| object.text("spec.claimRef.namespace") == app.app.namespace)
-        {
-            let is_tied = object.has("spec.nodeAffinity") || object.has("spec.hostPath");
-            let is_covered = self
-                .own_volumes()
-                .any(|(volume, _)| volume.name == object.name());
-            if let Some(title) = app.claims.get(object.text("spec.claimRef.name"))
-                && object.text("status.phase") == "Bound"
-                && is_tied
-                && !is_covered
-            {
-                self.refusals.insert(Refusal::NotCovered(title.clone()));
-            }
-        }
     }
 
-    /// All services of a project move. Any other workload follows its volumes, if it has any.
-    fn add_workloads(&mut self) {
+    /// All services of a project move. Any other workload follows its volumes, if it has any. Returns those that move.
+    fn add_workloads(&mut self) -> Vec<&'a Value> {
         let MoveFacts {
             app,
             objects,
@@ -256,6 +247,7 @@ impl<'a> Planner<'a> {
             .workloads
             .iter()
             .filter(|object| workload::is_top(object) && app.has_pod(object));
+        let mut moving = Vec::new();
         for object in own {
             let name = workload_of(object);
             if !is_project
@@ -278,7 +270,7 @@ impl<'a> Planner<'a> {
                 // The move creates it again on the volumes' node.
                 spec["nodeName"].take();
             }
-            self.add_host_paths(&spec);
+            moving.push(object);
             let others = objects
                 .workloads
                 .iter()
@@ -287,52 +279,57 @@ impl<'a> Planner<'a> {
                 .extend(placement::refusals(&name, &spec, destination, others));
             self.plan.workloads.insert(name);
         }
+        moving
     }
 
-    fn add_host_paths(&mut self, spec: &Value) {
+    /// Refuses whatever would stay behind unasked. A volume on the network, as on NFS, needs no move.
+    fn add_inventory(&mut self, inventory: &Inventory) {
+        for (name, claim) in &inventory.claims {
+            if *claim == (ClaimCoverage::Uncovered { is_tied: true }) {
+                let title = self.facts.app.claims[name].clone();
+                self.refusals.insert(Refusal::NotCovered(title));
+            }
+        }
+        let mounted = inventory.paths.iter();
+        for (path, item) in mounted.filter(|(_, item)| item.access.is_some()) {
+            self.add_host_path(path, item);
+        }
+    }
+
+    fn add_host_path(&mut self, path: &Path, item: &HostPath) {
         let MoveFacts {
             home,
             destination,
             files,
             ..
         } = self.facts;
-        for volume in spec.list("volumes") {
-            let Some(path) = volume.at("hostPath.path").as_str().map(Path::new) else {
-                continue;
-            };
-            let is_left_behind = self.is_left_behind(path);
-            if let Some(files) = files.filter(|files| files.covers(path)) {
-                self.plan.mounted_files.insert(path.to_owned());
-                for gap in files.skipped.iter().filter(|gap| gap.starts_with(path)) {
-                    if !self.has_directory(gap)
-                        && !self.is_left_behind(gap)
-                        && *home != Some(destination.name())
-                    {
-                        self.refusals.insert(Refusal::LeftOut(gap.clone()));
-                    }
+        let is_left_behind = self.is_left_behind(path);
+        let is_there = *home == Some(destination.name());
+        let is_written = item.access == Some(Access::Write);
+        if item.coverage == PathCoverage::ProjectFiles {
+            self.plan.mounted_files.insert(path.to_owned());
+            self.plan
+                .written_files
+                .extend(is_written.then(|| path.to_owned()));
+            let skipped = files.iter().flat_map(|files| &files.skipped);
+            for gap in skipped.filter(|gap| gap.starts_with(path)) {
+                if !self.has_directory(gap) && !self.is_left_behind(gap) && !is_there {
+                    self.refusals.insert(Refusal::LeftOut(gap.clone()));
                 }
-                continue;
             }
-            let is_carried = self
-                .own_volumes()
-                .any(|(volume, _)| volume.is_static && path.starts_with(&volume.path));
-            if is_carried
-                || TIME_ZONE_FILES.map(Path::new).contains(&path)
-                || *home == Some(destination.name())
-            {
-                continue;
-            }
+            return;
+        }
+        let is_time_zone = TIME_ZONE_FILES.map(Path::new).contains(&path);
+        if item.coverage == PathCoverage::Volume || is_time_zone || is_there {
+            return;
+        }
 
-            let is_written = placement::containers(spec)
-                .flat_map(|container| container.list("volumeMounts"))
-                .any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true);
-            if is_left_behind || belongs_to_machine(path, is_written) {
-                self.plan.host_paths.insert(path.to_owned());
-            } else if home.is_some() && files.is_none() && !is_written {
-                self.refusals.insert(Refusal::UnsavedFile(path.to_owned()));
-            } else {
-                self.refusals.insert(Refusal::LeftOut(path.to_owned()));
-            }
+        if is_left_behind || item.coverage == PathCoverage::Machine {
+            self.plan.host_paths.insert(path.to_owned());
+        } else if home.is_some() && files.is_none() && !is_written {
+            self.refusals.insert(Refusal::UnsavedFile(path.to_owned()));
+        } else {
+            self.refusals.insert(Refusal::LeftOut(path.to_owned()));
         }
     }
 
@@ -385,11 +382,4 @@ impl<'a> Planner<'a> {
             }
         }
     }
-}
-
-fn belongs_to_machine(path: &Path, is_written: bool) -> bool {
-    let is_below = |roots: &[&str]| roots.iter().any(|root| path.starts_with(root));
-    // Desktops mount removable disks below /run/media.
-    (is_below(&MACHINE_PATHS) && !path.starts_with("/run/media"))
-        || (!is_written && (is_below(&READ_MACHINE_PATHS) || path.parent().is_none()))
 }

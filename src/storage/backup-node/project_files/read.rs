@@ -1,27 +1,29 @@
-//! Reads a project's own files into their record.
+//! Reads a project's own files into their record, or into the index of a snapshot.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sampan_config::VOLUME_WORK_DIRECTORY as WORK_DIRECTORY;
+use sampan_message::command;
 use sampan_util::disk;
+use sampan_volumes_backup_core::file_snapshot;
 use sampan_volumes_backup_core::project_files::{
     FileKind, MAX_BYTES, MAX_ENTRIES, ProjectFile, ProjectFiles, is_below,
 };
 use sampan_volumes_backup_core::task::{FileReport, SomePaths};
 
-use crate::stage::entry::Entry;
+use crate::stage::entry::{Entry, check_depth};
 use crate::static_volume::content::mount_point;
 
 /// The permissions and the sticky bit. Setuid and setgid are never restored.
 pub(super) const MODE_BITS: u32 = 0o1777;
 
 /// The most omitted paths that a record names.
-const MAX_OMITTED: usize = 20;
+const MAX_OMITTED: usize = 50;
 
 /// Why a path is not in the record. Each message follows the path.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +34,14 @@ pub enum Omission {
     LinkLeavesProject,
     #[error("the project's files would exceed {} KiB or {MAX_ENTRIES} entries", MAX_BYTES / 1024)]
     TooLarge,
+    #[error(
+        "the project's read-only mounts would exceed 1 GiB or {} entries; `{}` adds it",
+        file_snapshot::MAX_ENTRIES,
+        command!("sampan compose up --include PATH")
+    )]
+    OverLimit,
+    #[error("its node's link is metered; `{}` adds it", command!("sampan compose up --include PATH"))]
+    Metered,
     #[error("it is or holds a socket, pipe or device")]
     Special,
     #[error("it is on another disk than the project's directory")]
@@ -48,6 +58,45 @@ pub enum Omission {
 pub struct Reading {
     pub files: ProjectFiles,
     pub omitted: Vec<(PathBuf, Omission)>,
+    /// The size of all content and names.
+    pub bytes: usize,
+}
+
+/// Takes a file, and returns the IDs of its chunks and its length.
+type Splitter<'a> = dyn Fn(&mut dyn Read) -> io::Result<(Vec<u8>, usize)> + 'a;
+
+/// What an entry gets as the content of its file.
+#[derive(Clone, Copy)]
+pub(super) enum Content<'a> {
+    /// That content itself, as in a record.
+    Inline,
+    /// Nothing, but its size counts.
+    SizeOnly,
+    Chunks(&'a Splitter<'a>),
+}
+
+impl Content<'_> {
+    /// A snapshot has the project's own files beside its read-only mounts.
+    fn max_bytes(self) -> usize {
+        match self {
+            Self::Inline => MAX_BYTES,
+            Self::SizeOnly | Self::Chunks(_) => MAX_BYTES + file_snapshot::MAX_BYTES,
+        }
+    }
+
+    fn max_entries(self) -> usize {
+        match self {
+            Self::Inline => MAX_ENTRIES,
+            Self::SizeOnly | Self::Chunks(_) => file_snapshot::MAX_ENTRIES,
+        }
+    }
+
+    fn excess(self) -> Omission {
+        match self {
+            Self::Inline => Omission::TooLarge,
+            Self::SizeOnly | Self::Chunks(_) => Omission::OverLimit,
+        }
+    }
 }
 
 /// Reads each of the `sources` whole or not at all, in their order, and nothing of the `skipped` paths below them. Blocking.
@@ -56,6 +105,17 @@ pub fn record(
     directory: &Path,
     sources: &[PathBuf],
     skipped: &[PathBuf],
+) -> io::Result<Reading> {
+    with_content(project, directory, sources, skipped, Content::Inline)
+}
+
+/// Like [`record`], within the limits that go with that kind of content.
+pub(super) fn with_content(
+    project: &str,
+    directory: &Path,
+    sources: &[PathBuf],
+    skipped: &[PathBuf],
+    content: Content<'_>,
 ) -> io::Result<Reading> {
     let real_directory = directory.canonicalize()?;
     if directory.to_str().and(real_directory.to_str()).is_none() {
@@ -67,6 +127,7 @@ pub fn record(
         real_directory: &real_directory,
         root: &root,
         skipped,
+        content,
         entries: BTreeMap::new(),
         bytes: 0,
     };
@@ -87,6 +148,7 @@ pub fn record(
         .iter()
         .map(|(path, _)| path)
         .filter(|path| path.to_str().is_some());
+    let bytes = reader.bytes;
     let files = ProjectFiles {
         project: project.to_owned(),
         directory: directory.to_owned(),
@@ -97,7 +159,11 @@ pub fn record(
         entries: reader.entries.into_values().collect(),
         real_directory,
     };
-    Ok(Reading { files, omitted })
+    Ok(Reading {
+        files,
+        omitted,
+        bytes,
+    })
 }
 
 /// Compares a record with what its sources hold now. Blocking.
@@ -112,7 +178,7 @@ pub(super) fn compare(recorded: &ProjectFiles) -> io::Result<FileReport> {
     let mut present = Vec::new();
     let mut conflicts = Vec::new();
     if disk::exists(directory)? {
-        let Reading { files, omitted } = record(project, directory, sources, skipped)?;
+        let Reading { files, omitted, .. } = record(project, directory, sources, skipped)?;
         present = files.entries;
         let unknown = omitted
             .into_iter()
@@ -160,6 +226,7 @@ struct Reader<'a> {
     real_directory: &'a Path,
     root: &'a Entry,
     skipped: &'a [PathBuf],
+    content: Content<'a>,
     entries: BTreeMap<PathBuf, ProjectFile>,
     bytes: usize,
 }
@@ -201,11 +268,11 @@ impl Reader<'_> {
         Ok(true)
     }
 
-    /// The limit on entries also bounds the depth.
     fn add_children(&mut self, parent: &Entry, relative: &Path) -> Result<(), Omission> {
         if !parent.metadata.is_dir() {
             return Ok(());
         }
+        check_depth(relative.components().count())?;
         for (name, _) in parent.children()? {
             let path = relative.join(&name);
             if name == WORK_DIRECTORY || self.skipped.contains(&self.directory.join(&path)) {
@@ -223,8 +290,8 @@ impl Reader<'_> {
         if self.entries.contains_key(path) {
             return Ok(());
         }
-        if self.entries.len() == MAX_ENTRIES {
-            return Err(Omission::TooLarge);
+        if self.entries.len() == self.content.max_entries() {
+            return Err(self.content.excess());
         }
         self.charge(stored_length(path)?)?;
 
@@ -238,17 +305,14 @@ impl Reader<'_> {
             FileKind::Directory
         } else if metadata.is_symlink() {
             content = entry.link_target()?.into_vec();
+            self.charge(content.len())?;
             FileKind::Link
         } else if metadata.is_file() {
-            let limit = (MAX_BYTES - self.bytes) as u64 + 1;
-            File::open(entry.path())?
-                .take(limit)
-                .read_to_end(&mut content)?;
+            content = self.content_of(entry)?;
             FileKind::File
         } else {
             return Err(Omission::Special);
         };
-        self.charge(content.len())?;
 
         let file = ProjectFile {
             path: path.to_owned(),
@@ -262,10 +326,27 @@ impl Reader<'_> {
         Ok(())
     }
 
+    fn content_of(&mut self, entry: &Entry) -> Result<Vec<u8>, Omission> {
+        let limit = (self.content.max_bytes() - self.bytes) as u64 + 1;
+        let open = || File::open(entry.path()).map(|file| file.take(limit));
+        let mut content = Vec::new();
+        let length = match self.content {
+            Content::Inline => open()?.read_to_end(&mut content)?,
+            Content::SizeOnly => usize::try_from(entry.metadata.len()).unwrap_or(usize::MAX),
+            Content::Chunks(split) => {
+                let (ids, length) = split(&mut open()?)?;
+                content = ids;
+                length
+            }
+        };
+        self.charge(length)?;
+        Ok(content)
+    }
+
     fn charge(&mut self, bytes: usize) -> Result<(), Omission> {
-        self.bytes += bytes;
-        if self.bytes > MAX_BYTES {
-            return Err(Omission::TooLarge);
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > self.content.max_bytes() {
+            return Err(self.content.excess());
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use super::write::{self, WriteError};
 const SOURCES: [&str; 3] = ["compose.yaml", ".env", "conf"];
 
 /// A project whose `.env` is a link, and whose mounted directory holds a volume.
-fn project() -> (Scratch, PathBuf) {
+pub(super) fn project() -> (Scratch, PathBuf) {
     let scratch = Scratch::create(&std::env::temp_dir(), "sampan-project-files").unwrap();
     let directory = scratch.path.canonicalize().unwrap().join("wiki");
     fs::create_dir_all(directory.join("conf/cache")).unwrap();
@@ -29,7 +29,7 @@ fn project() -> (Scratch, PathBuf) {
     (scratch, directory)
 }
 
-fn record(directory: &Path, names: &[&str]) -> Reading {
+pub(super) fn record(directory: &Path, names: &[&str]) -> Reading {
     let sources = Vec::from_iter(names.iter().map(|name| directory.join(name)));
     read::record("wiki", directory, &sources, &[directory.join("conf/cache")]).unwrap()
 }

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use sampan_util::{disk, fstab};
 use sampan_volumes_backup_core::overlap::{self, Overlap};
 use sampan_volumes_backup_core::project_files::{FileKind, ProjectFile, ProjectFiles};
+use sampan_volumes_backup_core::real_path::resolve;
 
 use super::read::MODE_BITS;
 use crate::stage::entry::{Entry, unless_gone};
@@ -46,7 +47,23 @@ pub(super) struct RestoredFiles {
     pub(super) obstructed: Vec<PathBuf>,
     /// Some files lie in a volume that waits for its snapshot, which only a volume without files gets.
     pub(super) awaits_volumes: bool,
+    /// These differed from the snapshot, and are now in the directory `aside`.
+    pub(super) set_aside: Vec<PathBuf>,
+    pub(super) aside: Option<PathBuf>,
+    /// The files are now those of one snapshot.
+    pub(super) is_exact: bool,
 }
+
+impl RestoredFiles {
+    pub(super) fn add(&mut self, other: Self) {
+        self.written.extend(other.written);
+        self.obstructed.extend(other.obstructed);
+        self.awaits_volumes |= other.awaits_volumes;
+    }
+}
+
+/// Writes the content of an entry into its new file.
+type Filler<'a> = dyn Fn(&ProjectFile, &mut File) -> io::Result<()> + 'a;
 
 /// The project's directory without links. Fails unless that is where it was, with its disk mounted. Blocking.
 pub(super) fn locate(files: &ProjectFiles) -> Result<PathBuf, WriteError> {
@@ -68,18 +85,48 @@ pub(super) fn locate(files: &ProjectFiles) -> Result<PathBuf, WriteError> {
     Ok(real)
 }
 
-/// Follows links as far as the path exists.
-fn resolve(path: &Path) -> io::Result<PathBuf> {
-    match path.parent().zip(path.file_name()) {
-        Some((parent, name)) if !disk::exists(path)? => Ok(resolve(parent)?.join(name)),
-        _ => path.canonicalize(),
-    }
-}
-
 /// Leaves the `unrestored` volumes as they are. It can be run again after a crash. Blocking.
 pub(super) fn missing(
     files: &ProjectFiles,
     unrestored: &[PathBuf],
+) -> Result<RestoredFiles, WriteError> {
+    missing_from(files, unrestored, &|entry, file| {
+        file.write_all(&entry.content)
+    })
+}
+
+/// Moves the files at these relative paths into a new directory that only root can read, and returns that. Blocking.
+pub(super) fn set_aside(files: &ProjectFiles, paths: &[PathBuf]) -> Result<PathBuf, WriteError> {
+    let real = locate(files)?;
+    let time = sampan_data_dir::replaced::timestamp(jiff::Timestamp::now());
+    let name = format!("files-{time}-{:04x}", rand::random::<u16>());
+    let aside = real.join(sampan_config::VOLUME_WORK_DIRECTORY).join(name);
+    let private = Permissions::from_mode(disk::PRIVATE_DIRECTORY);
+    open_directory(&aside)
+        .and_then(|directory| File::open(directory.path())?.set_permissions(private))
+        .map_err(|error| WriteError::Io(aside.clone(), error))?;
+
+    let move_aside = |path: &Path| {
+        let (parent, name) = path
+            .parent()
+            .zip(path.file_name())
+            .ok_or(ErrorKind::InvalidInput)?;
+        let from = open_directory(&real.join(parent))?;
+        let to = open_directory(&aside.join(parent))?;
+        fs::rename(from.path().join(name), to.path().join(name))?;
+        File::open(to.path())?.sync_all()
+    };
+    for path in paths {
+        move_aside(path).map_err(|error| WriteError::Io(aside.join(path), error))?;
+    }
+    Ok(aside)
+}
+
+/// Like [`missing`], for entries whose content is elsewhere.
+pub(super) fn missing_from(
+    files: &ProjectFiles,
+    unrestored: &[PathBuf],
+    fill: &Filler<'_>,
 ) -> Result<RestoredFiles, WriteError> {
     let real = locate(files)?;
     let overlaps =
@@ -98,7 +145,7 @@ pub(super) fn missing(
             continue;
         }
         let shown = files.directory.join(&entry.path);
-        match restore(files, &real, entry) {
+        match restore(files, &real, entry, fill) {
             Ok(true) if entry.kind != FileKind::Directory => restored.written.push(shown),
             Ok(_) => {}
             Err(error)
@@ -115,7 +162,12 @@ pub(super) fn missing(
 }
 
 /// Returns whether the entry was missing.
-fn restore(files: &ProjectFiles, real: &Path, entry: &ProjectFile) -> io::Result<bool> {
+fn restore(
+    files: &ProjectFiles,
+    real: &Path,
+    entry: &ProjectFile,
+    fill: &Filler<'_>,
+) -> io::Result<bool> {
     let path = PathBuf::from_iter(real.iter().chain(&entry.path));
     let Some((parent, name)) = path.parent().zip(path.file_name()) else {
         return Ok(false);
@@ -133,7 +185,7 @@ fn restore(files: &ProjectFiles, real: &Path, entry: &ProjectFile) -> io::Result
             return Err(ErrorKind::IsADirectory.into());
         }
         (_, Some(_)) => {}
-        (FileKind::File, None) => create_file(&parent, name, entry)?,
+        (FileKind::File, None) => create_file(&parent, name, entry, fill)?,
         (FileKind::Link, None) => {
             let link = parent.path().join(name);
             std::os::unix::fs::symlink(OsStr::from_bytes(&entry.content), &link)?;
@@ -174,11 +226,13 @@ fn is_placeholder(directory: &Entry, files: &ProjectFiles, relative: &Path) -> i
     {
         return Ok(false);
     }
-    for entry in files
+    let first = files
         .entries
+        .partition_point(|entry| entry.path.as_path() < relative);
+    let inside = files.entries[first..]
         .iter()
-        .filter(|entry| entry.kind != FileKind::Directory)
-    {
+        .take_while(|entry| entry.path.starts_with(relative));
+    for entry in inside.filter(|entry| entry.kind != FileKind::Directory) {
         if let Ok(below) = entry.path.strip_prefix(relative)
             && unless_gone(directory.path().join(below).symlink_metadata())?.is_some()
         {
@@ -201,7 +255,12 @@ fn set_owner_and_mode(file: &File, entry: &ProjectFile) -> io::Result<()> {
 }
 
 /// The file appears whole or not at all, because a later attempt would take a part of it for the owner's version.
-fn create_file(parent: &Entry, name: &OsStr, entry: &ProjectFile) -> io::Result<()> {
+fn create_file(
+    parent: &Entry,
+    name: &OsStr,
+    entry: &ProjectFile,
+    fill: &Filler<'_>,
+) -> io::Result<()> {
     let partial = parent.path().join(PARTIAL);
     let target = parent.path().join(name);
     unless_gone(fs::remove_file(&partial))?;
@@ -211,7 +270,7 @@ fn create_file(parent: &Entry, name: &OsStr, entry: &ProjectFile) -> io::Result<
         .mode(disk::PRIVATE)
         .open(&partial)?;
     let mut complete = || {
-        file.write_all(&entry.content)?;
+        fill(entry, &mut file)?;
         set_owner_and_mode(&file, entry)?;
         match renameat_with(CWD, &partial, CWD, &target, RenameFlags::NOREPLACE) {
             // NFS has no such rename.

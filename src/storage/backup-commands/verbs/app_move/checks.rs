@@ -2,24 +2,24 @@
 
 use std::fmt::Display;
 
+use sampan_api::json::Json as _;
 use sampan_client::Client;
 use sampan_message::command;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::app_move::{self, AppMove, MoveFacts, Refusal};
 use sampan_volumes_backup_core::plan::relocate::MovePlan;
-use sampan_volumes_backup_core::plan::users::{ClusterObjects, other_writers};
+use sampan_volumes_backup_core::plan::users::other_writers;
 use sampan_volumes_backup_core::project_files::ProjectFiles;
 use sampan_volumes_backup_core::task::{Action, ArrivingVolume, SomePaths};
 use sampan_volumes_backup_core::update::workload::{Images, is_top};
-use serde_json::Value;
 
+use super::Journey;
 use super::workloads::moving_objects;
-use super::{Journey, MoveRequest};
 use crate::parts::project_files::{compare_files, delete_files, store_files};
 use crate::parts::users::users_of;
 use crate::parts::versions;
 use crate::verbs::relocate::moving_destination;
-use crate::{AppContents, Cluster, Dialog, Tasks};
+use crate::{Cluster, Dialog, Tasks};
 
 fn refusal(heading: &str, reasons: impl IntoIterator<Item: Display>) -> anyhow::Error {
     let lines = String::from_iter(reasons.into_iter().map(|reason| format!("\n  {reason}")));
@@ -56,27 +56,10 @@ pub(super) async fn version_changes(
     Ok(versions::changes(&cluster.client, journey.to, &workloads, &recorded).await)
 }
 
-pub(super) async fn plan_move(
-    cluster: &Cluster,
-    app: &AppContents,
-    request: &MoveRequest,
-    destination: &Value,
-    objects: &ClusterObjects,
-    home: Option<&str>,
-    files: Option<&ProjectFiles>,
-) -> anyhow::Result<AppMove> {
-    let facts = MoveFacts {
-        app,
-        destination,
-        objects,
-        volumes: &cluster.volumes().await?,
-        home,
-        files,
-        left_behind: &request.left_behind,
-        shared: &request.shared,
-    };
-    let heading = format!("{} cannot move to node {}", app.title, request.to);
-    app_move::plan(&facts).map_err(|refusals| refusal(&heading, refusals))
+pub(super) fn plan_move(facts: &MoveFacts<'_>) -> anyhow::Result<AppMove> {
+    let to = facts.destination.name();
+    let heading = format!("{} cannot move to node {to}", facts.app.title);
+    app_move::plan(facts).map_err(|refusals| refusal(&heading, refusals))
 }
 
 /// Fails if another app writes to a volume that would move. Returns a sentence for each other app that reaches one.
@@ -119,12 +102,13 @@ pub(super) async fn check_other_users(
     Ok(remarks)
 }
 
-/// The record is what moves, so it must be current. A move that has exchanged data has to go on, and ends with a warning.
+/// Without a snapshot the record is what moves, so it must be current. A move that has exchanged data has to go on, and ends with a warning.
 pub(super) async fn check_files_are_recorded(
     tasks: &Tasks,
     journey: &Journey<'_>,
 ) -> anyhow::Result<()> {
     if !journey.is_resumed
+        && journey.coverage.is_none()
         && let Some(changes) = unrecorded_changes(tasks, journey).await?
     {
         anyhow::bail!(
@@ -150,7 +134,19 @@ pub(super) async fn unrecorded_changes(
     let Some(home) = home.filter(|_| journey.files.is_some()) else {
         return Ok(None);
     };
-    let ignored = [journey.left_behind, &journey.single_file_paths()].concat();
+    let mut ignored = [journey.left_behind, &journey.single_file_paths()].concat();
+    if journey.coverage.is_some() {
+        // Only what the app writes can have changed since the snapshot.
+        if journey.plan.written_files.is_empty() {
+            return Ok(None);
+        }
+        let sources = journey.files.iter().flat_map(|files| &files.sources);
+        ignored.extend(
+            sources
+                .filter(|path| !journey.plan.written_files.contains(*path))
+                .cloned(),
+        );
+    }
     let report = compare_files(tasks, &journey.record_on(home), &ignored).await?;
     let kinds = [
         ("the changes to", report.conflicts),
@@ -231,7 +227,12 @@ pub(super) async fn hand_over_files(
     let kept = SomePaths::of(kept.unwrap_or_default());
     store_files(client, &record, &files).await?;
 
-    let compared = compare_files(tasks, &record, &journey.single_file_paths())
+    let mut ignored = journey.single_file_paths();
+    if earlier.is_some() && journey.coverage.is_some() {
+        // The project has been there before. The snapshot replaces what it mounted then, which is set aside.
+        ignored.extend(journey.plan.mounted_files.iter().cloned());
+    }
+    let compared = compare_files(tasks, &record, &ignored)
         .await
         .and_then(|report| {
             let changed = report.conflicts;

@@ -8,7 +8,6 @@ use sampan_client::Patch;
 use sampan_message::command;
 use sampan_types::keys;
 use sampan_volumes_backup_core::plan::relocate::MovePlan;
-use sampan_volumes_backup_core::project_files::ProjectFiles;
 use serde_json::json;
 
 use super::checks::{
@@ -16,10 +15,11 @@ use super::checks::{
 };
 use super::steps::AppStep;
 use super::workloads::{await_arrival, repoint_services, resume_own_jobs, suspend_own_jobs};
-use super::{Journey, NOT_MOVED};
+use super::{Journey, NOT_MOVED, files};
+use crate::parts::file_backups::back_up_projects;
 use crate::parts::hold::Hold;
 use crate::parts::operation::Runner;
-use crate::parts::project_files::{delete_orphaned_files, restore_files_on, share_file_key};
+use crate::parts::project_files::{delete_orphaned_files, share_file_key};
 use crate::verbs::backup::{back_up_exchanged, capture, snapshot_restored};
 use crate::verbs::relocate::relocate;
 use crate::verbs::relocate::runner::Mover;
@@ -30,6 +30,8 @@ pub(super) struct AppMover<'a> {
     pub(super) admin: &'a Admin,
     pub(super) journey: &'a Journey<'a>,
     pub(super) sources: &'a MovePlan,
+    /// The ID of the last snapshot of the project's files that this run has taken.
+    pub(super) snapshot: Option<String>,
     pub(super) volumes: Mover<'a>,
 }
 
@@ -55,23 +57,33 @@ impl<'a> Runner<Hold> for AppMover<'a> {
             AppStep::CheckDestination => check_destination(cluster, tasks, journey, self.sources)
                 .await
                 .context(NOT_MOVED)?,
-            AppStep::HandOverFiles(_) => hand_over_files(client, tasks, dialog, journey)
-                .await
-                .context(NOT_MOVED)?,
+            AppStep::HandOverFiles(_) => {
+                self.snapshot = files::snapshot(admin, journey).await.context(NOT_MOVED)?;
+                hand_over_files(client, tasks, dialog, journey)
+                    .await
+                    .context(NOT_MOVED)?;
+            }
             AppStep::ShareFileKey => {
                 let nodes = journey
                     .single_files
                     .iter()
                     .map(|volume| volume.node.as_str());
-                let nodes = Vec::from_iter(BTreeSet::from_iter(nodes.chain([to])));
+                let nodes = Vec::from_iter(BTreeSet::from_iter(
+                    nodes.chain(journey.home.as_deref()).chain([to]),
+                ));
                 share_file_key(client, namespace, &nodes)
                     .await
                     .context(NOT_MOVED)?;
             }
             AppStep::SuspendJobs => suspend_own_jobs(cluster, holds, hold, journey).await?,
-            AppStep::CheckFiles => check_files_are_recorded(tasks, journey).await?,
+            AppStep::CheckFiles => {
+                check_files_are_recorded(tasks, journey).await?;
+                if !journey.plan.written_files.is_empty() {
+                    self.snapshot = files::snapshot(admin, journey).await?;
+                }
+            }
             AppStep::Volumes(step) => self.volumes.run(step, hold).await?,
-            AppStep::RestoreFiles => restore_files(admin, journey).await?,
+            AppStep::RestoreFiles => files::restore(admin, journey, self.snapshot.clone()).await?,
             AppStep::RestrictFileKey => share_file_key(client, namespace, &[to]).await?,
             AppStep::Repoint => {
                 repoint_services(cluster, dialog, journey).await?;
@@ -98,8 +110,8 @@ impl<'a> Runner<Hold> for AppMover<'a> {
                 let changes = unrecorded_changes(tasks, journey).await;
                 if let Some(changes) = changes.unwrap_or_else(|error| Some(format!("{error:#}"))) {
                     dialog.note(&format!(
-                        "warning: node {to} has the project's files as the last `up` saved them, \
-                         without this on the old node: {changes}"
+                        "warning: node {to} has the project's files as they were before the move, \
+                         and may lack this on the old node: {changes}"
                     ));
                 }
                 delete_orphaned_files(client, namespace, to).await?;
@@ -124,6 +136,10 @@ impl<'a> Runner<Hold> for AppMover<'a> {
                 }
             }
             AppStep::BackUpCluster => {
+                // The destination's record may differ from the one that the last snapshot names.
+                for error in back_up_projects(client, tasks, &[namespace]).await? {
+                    dialog.note(&format!("warning: {error}"));
+                }
                 if let Err(error) = back_up_cluster(client, dialog).await {
                     dialog.note(&format!(
                         "warning: the cluster's last backup has the app on its old node, so run `{}`: {error}",
@@ -134,16 +150,4 @@ impl<'a> Runner<Hold> for AppMover<'a> {
         }
         Ok(())
     }
-}
-
-async fn restore_files(admin: &Admin, journey: &Journey<'_>) -> anyhow::Result<()> {
-    let (client, record) = (&admin.cluster.client, journey.record_on(journey.to));
-    if journey.files.is_some() || ProjectFiles::load(client, &record.name).await?.is_some() {
-        let report = restore_files_on(client, &admin.tasks, &admin.dialog, &record).await?;
-        anyhow::ensure!(
-            report.conflicts.is_empty() && !report.awaits_volumes,
-            report.describe_restore(journey.to).join(" ")
-        );
-    }
-    Ok(())
 }

@@ -2,6 +2,7 @@
 
 use sampan_api::meta;
 use sampan_client::{Patch, optional};
+use sampan_volumes_backup_core::file_snapshot::FileChoice;
 use sampan_volumes_backup_core::plan::namespace::{Phase, SavedObject};
 use serde_json::json;
 
@@ -29,6 +30,8 @@ pub(super) struct Returner<'a> {
     errors: Vec<String>,
     /// Why directories are not back. That keeps no workload from being created, because its Pods wait by themselves.
     unrestored: Vec<String>,
+    /// Why the last attempt has not written a project's own files.
+    unwritten: Vec<String>,
 }
 
 impl<'a> Returner<'a> {
@@ -48,6 +51,7 @@ impl<'a> Returner<'a> {
             failed: (!facts.errors.is_empty()).then_some(Phase::Claim),
             errors: facts.errors.clone(),
             unrestored: Vec::new(),
+            unwritten: Vec::new(),
         }
     }
 
@@ -58,7 +62,7 @@ impl<'a> Returner<'a> {
                 "the workloads were not created; run the command again to continue".to_owned(),
             );
         }
-        [self.errors, self.unrestored].concat()
+        [self.errors, self.unrestored, self.unwritten].concat()
     }
 
     fn fail(&mut self, phase: Phase, error: String) {
@@ -105,7 +109,9 @@ impl<'a> Runner<Hold> for Returner<'a> {
                 self.marked = directories::mark(client, dialog, claims).await?
             }
             ReturnStep::RestoreFiles | ReturnStep::RestoreNestedFiles => {
-                restore_and_note_files(client, tasks, dialog, self.namespace).await
+                let choice = FileChoice::default();
+                let errors = restore_and_note_files(client, tasks, dialog, self.namespace, &choice);
+                self.unwritten = errors.await;
             }
             ReturnStep::Bind(claim) => {
                 self.check_created(claim, bind_again(client, dialog, claim).await)

@@ -53,7 +53,7 @@ impl<F: AsyncFnMut() -> anyhow::Result<PathBuf>> RemovalRunner<'_, F> {
             ..
         } = self.admin;
         let (request, plan) = (self.request, &self.request.plan);
-        let back_up = || back_up_for_removal(cluster, tasks, dialog, plan);
+        let back_up = || back_up_for_removal(self.admin, plan);
         let check_space =
             || check_trash_space(cluster, tasks, plan, request.backups, request.allows_loss);
         match step {

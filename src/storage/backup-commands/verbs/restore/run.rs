@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
+use sampan_types::app::AppKind;
+use sampan_volumes_backup_core::file_snapshot::FileChoice;
 use sampan_volumes_backup_core::plan::source::Copies;
 
 use super::steps::RestoreStep;
 use crate::parts::create::Creator;
 use crate::parts::hold::Hold;
 use crate::parts::operation::Runner;
-use crate::parts::project_files::restore_files_of;
+use crate::parts::project_files::restore_and_note_files;
 use crate::parts::replace::{Download, Filled, Prepared, exchange_directory, prepare, rebind};
 use crate::parts::stop::stop_pods;
 use crate::verbs::backup::snapshot_restored;
@@ -19,13 +22,15 @@ pub(super) struct Restorer<'a> {
     admin: &'a Admin,
     /// It has the titles of the volumes.
     app: Option<&'a AppContents>,
+    /// The time to which a project's own files go back.
+    pub(super) at: Option<Timestamp>,
     creator: Creator<'a>,
     has_stopped: bool,
     filled: Vec<Filled>,
     /// By the names of the PersistentVolumes.
     downloads: BTreeMap<String, Download>,
     pub(super) placed: Vec<RestoredVolume>,
-    /// Why some claims were not created. That does not stop the others.
+    /// Why some claims were not created, or a project's files not written. That does not stop the others.
     pub(super) errors: Vec<String>,
 }
 
@@ -35,6 +40,7 @@ impl<'a> Restorer<'a> {
             admin,
             app,
             creator: Creator::new(admin, copies, app),
+            at: None,
             has_stopped: false,
             filled: Vec::new(),
             downloads: BTreeMap::new(),
@@ -92,8 +98,12 @@ impl<'a> Runner<Hold> for Restorer<'a> {
                     self.placed.push(exchanged.await?);
                 }
             }
+            RestoreStep::RestoreFiles(app) if app.app.kind != AppKind::ComposeProject => {}
             RestoreStep::RestoreFiles(app) => {
-                restore_files_of(&cluster.client, tasks, dialog, app).await
+                let (project, choice) = (&app.app.namespace, FileChoice::of_app(self.at));
+                let errors =
+                    restore_and_note_files(&cluster.client, tasks, dialog, project, &choice);
+                self.errors.extend(errors.await);
             }
             // An interrupted command's hold stays while one of its claims may be missing.
             RestoreStep::Release if !self.has_stopped && !self.errors.is_empty() => {}

@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::inventory;
 use crate::plan::apps;
 
 /// The project `wiki` on the node `old`, with a directory, a mounted file and a port.
@@ -10,6 +11,7 @@ struct Cluster {
     objects: ClusterObjects,
     frequency: Frequency,
     files: Option<ProjectFiles>,
+    namespace: Value,
     left_behind: Vec<PathBuf>,
     shared: Vec<PathBuf>,
 }
@@ -45,6 +47,7 @@ impl Cluster {
                 sources: vec!["/srv/wiki/nginx.conf".into()],
                 ..ProjectFiles::default()
             }),
+            namespace: Value::Null,
             left_behind: Vec::new(),
             shared: Vec::new(),
         };
@@ -85,10 +88,31 @@ impl Cluster {
             volumes: &Vec::from_iter(volume.map(|volume| (volume, self.frequency))),
             home: Some("old"),
             files: self.files.as_ref(),
+            coverage: None,
+            namespace: &self.namespace,
             left_behind: &self.left_behind,
             shared: &self.shared,
         })
     }
+}
+
+#[test]
+fn a_directory_that_backups_lack_is_refused_also_while_the_project_is_down() {
+    let mut cluster = Cluster::new();
+    cluster.mount("/srv/wiki/photos", false);
+    let while_up = cluster.plan().unwrap_err();
+    assert_eq!(
+        while_up,
+        [Refusal::LeftOut("/srv/wiki/photos".into())].into()
+    );
+
+    let lines = inventory::record_lines("web", &cluster.objects.workloads.remove(0));
+    let annotations = json!({inventory::COMPOSE_HOST_PATHS: lines.join("\n")});
+    cluster.namespace = json!({"metadata": {"annotations": annotations}});
+    assert_eq!(cluster.plan().unwrap_err(), while_up);
+
+    cluster.left_behind.push("/srv/wiki/photos".into());
+    assert!(cluster.plan().is_ok());
 }
 
 #[test]

@@ -527,11 +527,12 @@ impl Front {
             source: Arc::clone(&source),
             revocations: Arc::clone(given.revocations),
         });
+        let repository = crate::components::RepositoryAccess::follow(Arc::clone(&source));
         let remote_nodes = Arc::new(RemoteNodes(Arc::clone(&source)));
         let kubelets = NodeAuthorizer::follow(&*source, bootstrap::node_rules());
         let own = access::BuiltinAuthorizers {
             remote_nodes,
-            node: Arc::new(Union(vec![older_agents, kubelets])),
+            node: Arc::new(Union(vec![repository, older_agents, kubelets])),
             rbac: rbac.clone(),
         };
         let authorizer = access::authorizer(settings, own, shutdown)?;

@@ -24,7 +24,8 @@ const KUBELET: &str = "system:node:own";
 /// By user, beyond what every authenticated user may: `VERBS RESOURCE,... [in NAMESPACE] [named NAME]`.
 ///
 /// Admission confines each write to the node's own objects. Not listed is what comes with other objects: a kubelet reads
-/// what its Pods refer to and the ConfigMap `sampan-cluster`, and the ingress the Secrets that routes name.
+/// what its Pods refer to and the ConfigMap `sampan-cluster`, the ingress the Secrets that routes name, and the backups of
+/// a node with volumes the Secret `sampan-backup`.
 const TABLE: &[(&str, &[&str])] = &[
     (
         KUBELET,
@@ -87,7 +88,6 @@ const TABLE: &[(&str, &[&str])] = &[
         &[
             "get persistentvolumes,persistentvolumeclaims",
             "get namespaces named kube-system",
-            "get secrets in kube-system named sampan-backup",
             "get configmaps in kube-system named sampan-local-storage",
         ],
     ),
@@ -195,6 +195,7 @@ impl Probe {
             trust,
         });
         let authorizer = Union(vec![
+            super::RepositoryAccess::follow(Arc::clone(&source)),
             Arc::new(OlderAgents {
                 source: Arc::clone(&source),
                 revocations: Revocations::follow(&*source),
@@ -311,6 +312,22 @@ fn each_certificate_on_an_agent_may_do_what_the_table_says_and_nothing_else() {
         );
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_task_for_a_volume_opens_the_backup_repository_and_a_probe_does_not() {
+    let allowed = |action: Value| {
+        let task =
+            json!({"created": "2026-07-01T00:00:00Z", "isBackground": false, "action": action});
+        let mut annotations = current_node();
+        annotations[format!("{}1f", keys::VOLUME_TASK_PREFIX)] = task.to_string().into();
+        Probe::new(annotations, "").allowed("sampan:agent:volume-backup")
+    };
+    let arrival = json!({"checkArrival": {"volumes": [], "hostPaths": []}});
+    assert_eq!(
+        &allowed(arrival) - &allowed(json!("probe")),
+        expand(&["get secrets in kube-system named sampan-backup"])
+    );
 }
 
 #[test]

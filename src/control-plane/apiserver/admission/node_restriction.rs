@@ -368,6 +368,11 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Verdict {
         ));
     }
     let object = &request.object;
+    if request.operation != Operation::Delete && sets_volume_task(object, request.old) {
+        return refuse(format!(
+            "node {node:?} is not allowed to give itself a volume task"
+        ));
+    }
     let source = at(object, &["spec", "configSource"]);
     match request.operation {
         Operation::Create if !source.is_null() => {
@@ -441,6 +446,15 @@ fn forbidden_labels(new: &Value, old: &Value) -> Vec<String> {
         .into_iter()
         .filter(|key| label(new, key) != label(old, key) && !node::kubelet_may_label(key))
         .collect()
+}
+
+/// A task gives a node access to the backup repository.
+fn sets_volume_task(new: &Value, old: Option<&Value>) -> bool {
+    let annotations = at(new, &["metadata", "annotations"]).as_object();
+    annotations.into_iter().flatten().any(|(key, task)| {
+        key.starts_with(sampan_types::keys::VOLUME_TASK_PREFIX)
+            && old.is_none_or(|old| at(old, &["metadata", "annotations", key.as_str()]) != task)
+    })
 }
 
 fn lease(node: &str, request: &AdmissionRequest<'_>) -> Verdict {

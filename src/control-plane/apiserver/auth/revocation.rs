@@ -40,7 +40,7 @@ pub(crate) fn extra_value<'a>(user: &'a UserInfo, key: &str) -> Option<&'a str> 
 }
 
 /// The node of a kubelet, or the one that a component's certificate is bound to.
-pub(crate) fn node_of(user: &UserInfo) -> Option<&str> {
+pub fn node_of(user: &UserInfo) -> Option<&str> {
     let is_component = node_trust::is_component_user(&user.username);
     let bound = || extra_value(user, extra::NODE).filter(|_| is_component);
     user.node_name().or_else(bound)

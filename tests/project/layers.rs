@@ -37,7 +37,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("apiserver", "client store"),
     ("controllers", ACTOR),
     ("scheduler", ACTOR),
-    ("kubelet", ACTOR),
+    ("kubelet", "client netlink cri host data-dir"),
     ("proxy", ACTOR),
     ("network", ACTOR),
     ("dns", ACTOR),

@@ -46,6 +46,7 @@ impl Dirs {
         PodDirs {
             root: self.pods.join(pod::uid(pod)),
             logs: self.logs.join(Self::log_name(pod)),
+            agent: self.root.clone(),
         }
     }
 
@@ -62,6 +63,8 @@ impl Dirs {
 pub struct PodDirs {
     pub root: PathBuf,
     pub logs: PathBuf,
+    /// The agent's directory.
+    pub agent: PathBuf,
 }
 
 impl PodDirs {

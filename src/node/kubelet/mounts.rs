@@ -1,5 +1,6 @@
 //! Prepares a container's mounts on the host.
 
+mod hidden;
 pub mod image;
 mod nested;
 #[cfg(test)]
@@ -37,6 +38,7 @@ pub struct MountInputs<'a> {
 /// Prepares sub paths, the hosts file and the message file, and lists all mounts. Blocking.
 pub fn prepare(inputs: &MountInputs<'_>) -> Result<Vec<Mount>, String> {
     let mut mounts = Vec::new();
+    let mut covers = Vec::new();
     let wanted = inputs.container.volume_mounts.as_deref();
     let wanted = wanted.unwrap_or_default();
     for (index, mount) in wanted.iter().enumerate() {
@@ -44,7 +46,14 @@ pub fn prepare(inputs: &MountInputs<'_>) -> Result<Vec<Mount>, String> {
             // It becomes devices. A placeholder keeps the indexes of the others.
             mounts.push(Mount::default());
         } else {
-            mounts.push(volume_mount(inputs, index, mount)?);
+            let prepared = volume_mount(inputs, index, mount)?;
+            if let Some(volume) = inputs.volumes.get(&mount.name) {
+                let source = volume.path.join(sub_path(mount, inputs.environment)?);
+                covers.extend(
+                    hidden::cover(inputs, &prepared, &source).map_err(|error| error.to_string())?,
+                );
+            }
+            mounts.push(prepared);
         }
     }
     mounts.extend(image::keep_on_claims(inputs, &mounts)?);
@@ -55,6 +64,7 @@ pub fn prepare(inputs: &MountInputs<'_>) -> Result<Vec<Mount>, String> {
     }
     mounts.extend(message_mount(inputs)?);
     nested::create_mount_points(inputs, &mounts).map_err(|error| error.to_string())?;
+    hidden::add(&mut mounts, covers);
     Ok(mounts)
 }
 

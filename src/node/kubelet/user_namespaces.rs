@@ -225,6 +225,7 @@ mod tests {
         let [old, new, late] = ["old", "new", "late"].map(|uid| PodDirs {
             root: pods.join(uid),
             logs: PathBuf::new(),
+            agent: PathBuf::new(),
         });
         fs::create_dir_all(&old.root).unwrap();
         fs::write(old.root.join(FILE), r#"{"format":1,"hostId":1073741824}"#).unwrap();

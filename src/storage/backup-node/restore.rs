@@ -108,6 +108,7 @@ impl TaskRun<'_> {
         self.check_is_unused(&destination).await?;
         let path = self.path_of(&destination).await?;
         let directory = self.directory(&destination).await?;
+        let directory = self.hide_replaced(directory).await?;
         let replaced = blocking(move || fill(directory)).await?;
         let claim = ObjectKey::new(&destination.namespace, &destination.claim);
         self.reset_expectation(&claim).await?;

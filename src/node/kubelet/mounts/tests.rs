@@ -22,7 +22,8 @@ impl PodOnDisk {
         let payload = [("sub/a".to_owned(), File::new(b"1".to_vec(), 0o644))].into();
         atomic::write(&root.join("map"), &payload, |_| Ok(())).unwrap();
         let logs = PathBuf::new();
-        Self(PodDirs { root, logs })
+        let agent = root.clone();
+        Self(PodDirs { root, logs, agent })
     }
 
     /// Prepares the start of a container with these `volumeMounts`, and returns the source of the first.

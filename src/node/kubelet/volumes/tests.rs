@@ -22,6 +22,7 @@ impl Node {
         PodDirs {
             root: self.0.join("pods").join(uid),
             logs: PathBuf::new(),
+            agent: PathBuf::new(),
         }
     }
 

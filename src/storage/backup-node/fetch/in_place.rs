@@ -1,5 +1,7 @@
 //! Restores a snapshot into a static volume, whose directory stays where it is.
 
+mod hide;
+
 use std::fs;
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;

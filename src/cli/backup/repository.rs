@@ -282,6 +282,9 @@ pub(super) async fn setup(matches: &ArgMatches, settings: &Settings) -> anyhow::
         )),
 _ => error,
     })?;
+    if matches.contains_id(MAX_PAUSE) {
+        Config::confirm_max_pause(&client).await?;
+    }
     setup::activate(&client, &prepared, policy).await?;
     announce(&restic, settings);
     if let Some(address) = config.last_offsite().filter(|_| config.offsite().is_none()) {

@@ -121,6 +121,9 @@ impl Console for Terminal {
         } = snapshot;
         let caveat = match consistency {
             Consistency::Live => "; it is live, so its files may not fit together",
+            Consistency::Incomplete if snapshot.is_torn => {
+                "; a database changed while it was read, and may be damaged"
+            }
             Consistency::Incomplete => "; it is incomplete, so files may be missing",
             Consistency::Frozen | Consistency::Stopped => "",
         };

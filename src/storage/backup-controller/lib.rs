@@ -278,6 +278,14 @@ impl Controller {
         api.again_after(next);
         if !due.is_empty() {
             let pods = pods_beside(&api.client, &due).await?;
+            let mut beside: Vec<&Volume> = seen.backed_up().collect();
+            beside.retain(|volume| {
+                due.iter()
+                    .any(|due| due.claim.namespace == volume.claim.namespace)
+            });
+            for volume in beside {
+                marked = marked.and(config.max_pause().publish(&api.client, volume, &pods).await);
+            }
             let plans = self
                 .planner
                 .backups(&seen, &due, &pods, policy.max_pause_millis);

@@ -4,21 +4,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use sampan_api::json::Json as _;
 use sampan_client::{ObjectKey, pod};
-use sampan_message::{Untrusted, command};
+use sampan_message::command;
 use sampan_types::keys;
 use sampan_volumes::local_storage::is_ours;
 use sampan_volumes::static_volume::NotCovered;
 use sampan_volumes::{claim_name, static_volume};
-use serde_json::Value;
 
 use crate::inventory::Access;
-use crate::plan::database::{SQLITE_LOG_SUFFIXES, with_suffix};
 use crate::schedule::Frequency;
-use crate::update::workload::{CONTAINER_LISTS, pod_spec};
-
-const SQLITE_EXTENSIONS: [&str; 4] = ["db", "db3", "sqlite", "sqlite3"];
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UncoveredData {
@@ -64,32 +58,6 @@ pub fn uncovered(
     claims
         .chain(pods.iter().flat_map(writable_host_paths))
         .collect()
-}
-
-/// The write-ahead logs that a workload keeps in its containers, beside the databases that it mounts as single files.
-///
-/// It goes by their names, because a command asks before a node has read them.
-pub(crate) fn unmounted_logs(workload: &Value) -> impl Iterator<Item = String> {
-    let spec = pod_spec(workload);
-    let containers = CONTAINER_LISTS.iter().flat_map(|list| spec.list(list));
-    containers.flat_map(|container| {
-        let mounts = container.list("volumeMounts");
-        let written = mounts.iter().filter(|mount| mount["readOnly"] != true);
-        written.filter_map(move |mount| {
-            let path = Path::new(mount.text("mountPath"));
-            let log = with_suffix(path, SQLITE_LOG_SUFFIXES[0]);
-            let is_database = SQLITE_EXTENSIONS.contains(&path.extension()?.to_str()?);
-            let is_mounted = mounts
-                .iter()
-                .any(|other| log.starts_with(other.text("mountPath")));
-            (is_database && !is_mounted).then(|| {
-                format!(
-                    "{} in the container",
-                    Untrusted::new(&log.to_string_lossy())
-                )
-            })
-        })
-    })
 }
 
 fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
@@ -145,26 +113,6 @@ mod tests {
             text.contains("/srv/app.db") && text.contains("up --force-recreate"),
             "{text}"
         );
-    }
-
-    #[test]
-    fn the_log_of_a_database_is_named_unless_a_mount_holds_it() {
-        for (paths, expected) in [
-            (
-                &["/data/app.db"][..],
-                Some("/data/app.db-wal in the container"),
-            ),
-            (&["/data/app.db", "/data/app.db-wal"], None),
-            (&["/data/app.db", "/data"], None),
-            (&["/data/app.conf"], None),
-        ] {
-            let mounts = Vec::from_iter(paths.iter().map(|path| json!({"mountPath": path})));
-            let pod = json!({"kind": "Pod", "spec": {"containers": [{"volumeMounts": mounts}]}});
-            assert_eq!(
-                Vec::from_iter(unmounted_logs(&pod)),
-                Vec::from_iter(expected)
-            );
-        }
     }
 
     #[test]

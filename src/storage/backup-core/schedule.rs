@@ -1,4 +1,6 @@
-//! When a backup is due. Pure.
+//! When a backup is due, which is pure, and for how long it may [`pause`] a database.
+
+pub mod pause;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::tz::TimeZone;
@@ -12,6 +14,14 @@ use sampan_types::keys;
 const EARLY_RETRY: SignedDuration = SignedDuration::from_mins(1);
 /// After further failures, and before a new volume's first backup.
 const RETRY: SignedDuration = SignedDuration::from_mins(10);
+
+/// Follows the name of a database in the error of a backup that could not read it whole.
+pub const TORN: &str = "changed while it was read, so the snapshot is no backup";
+
+/// Whether a backup has failed for that reason. Another try would pause the database again, and fail alike.
+pub fn is_torn(error: &str) -> bool {
+    error.contains(TORN)
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Frequency {
@@ -120,6 +130,7 @@ impl Calendar {
         };
         match status.failures {
             0 if status.last_attempt.is_some() => regular,
+            _ if status.error.as_deref().is_some_and(is_torn) => regular,
             1 | 2 => regular.min(later(last, EARLY_RETRY)),
             _ => regular.min(later(last, RETRY)),
         }
@@ -189,6 +200,11 @@ mod tests {
                 "{last:?}"
             );
         }
+        let torn = Status::default().failed(at("02T07:30"), format!("the database {TORN}"));
+        assert_eq!(
+            calendar.due(Frequency::OnSchedule, &torn, at("02T07:00"), at("02T08:00")),
+            at("02T12:00")
+        );
         assert_eq!(
             calendar.due(
                 Frequency::Never,

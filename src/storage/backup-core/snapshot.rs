@@ -53,6 +53,12 @@ pub struct Snapshot {
     /// It holds one encrypted file; see [`crate::file_key`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_file: bool,
+    /// SQLite's write-ahead log or journal comes with that file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_logs: bool,
+    /// It counts as incomplete because a database changed while it was read. It lacks no file.
+    #[serde(skip)]
+    pub is_torn: bool,
     /// The lineage of the cluster that took it. Version 0.2 recorded none, and version 0.3 takes a branch for another cluster.
     pub cluster: String,
     pub order: Order,

@@ -25,6 +25,8 @@ const SCHEMA: &str = "2";
 const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
 const TRACKED_TAG: &str = "tracked";
 const FILE_TAG: &str = "single-file";
+const LOGS_TAG: &str = "sqlite-logs";
+const TORN_TAG: &str = "torn-database";
 /// Its value is the [`Update`] as JSON.
 const UPDATE_TAG: &str = "update";
 /// Its value is the packed [`ImageRecord`].
@@ -126,6 +128,8 @@ impl Snapshot {
         );
         optional.extend(self.is_tracked.then(|| TRACKED_TAG.to_owned()));
         optional.extend(self.is_file.then(|| FILE_TAG.to_owned()));
+        optional.extend(self.has_logs.then(|| LOGS_TAG.to_owned()));
+        optional.extend(self.is_torn.then(|| TORN_TAG.to_owned()));
         optional.extend(self.has_older_volumes.then(|| OLDER_VOLUMES_TAG.to_owned()));
         let required = [
             owner.to_owned(),
@@ -232,6 +236,8 @@ impl Snapshot {
                 allocated_bytes: text("allocated").parse().unwrap_or(0),
                 has_holes: text("sparse") == "true",
                 is_file: tags.has(FILE_TAG),
+                has_logs: tags.has(LOGS_TAG),
+                is_torn: tags.has(TORN_TAG) && is_proven,
                 cluster: text("cluster"),
                 is_tracked: tags.has(TRACKED_TAG),
                 behind: text("behind"),

@@ -18,6 +18,7 @@ use sampan_volumes_backup_repository::{blocking, branch, unless_forbidden};
 use crate::TaskRun;
 use crate::capture::{self, Request};
 use crate::single_file::FileKey;
+use crate::stage::settle::PauseLimits;
 use crate::static_volume::content;
 use crate::static_volume::excludes::Excludes;
 
@@ -66,6 +67,15 @@ impl TaskRun<'_> {
                     }
                 }
             }
+        }
+
+        let torn = outcome
+            .captured
+            .extract_if(.., |captured| !captured.snapshot.is_complete());
+        for captured in torn {
+            let name = names.iter().find(|name| **name == captured.snapshot.volume);
+            let error = anyhow::Error::msg(captured.warning.unwrap_or_default());
+            failures.extend(name.map(|name| (name, error)));
         }
 
         let mount_points = prepared
@@ -152,6 +162,7 @@ impl TaskRun<'_> {
             .filter_map(|ready| Some((ready.volume.name.clone(), ready.claim.clone()?)));
         let (pods, lacks_freezer) = self.running_pods(&volumes).await?;
         let paths = Vec::from_iter(volumes.iter().map(|volume| volume.path.clone()));
+        let max_pause = PauseLimits::of(max_pause, &volumes);
         let request = Request {
             volumes,
             chosen: chosen.to_vec(),

@@ -18,27 +18,29 @@ use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::plan::wiped::Remains;
 use sampan_volumes_backup_core::plan::{history, order};
-use sampan_volumes_backup_core::single_file::{has_sqlite_log, resolve};
+use sampan_volumes_backup_core::single_file::resolve;
 use sampan_volumes_backup_core::snapshot::{Order, Snapshot};
 use sampan_volumes_backup_core::task::Captured;
 use sampan_volumes_backup_core::{DATA, Volume, random_id};
 use sampan_volumes_backup_repository::receipt;
 use sampan_volumes_backup_repository::restic::{self, Call, Restic};
 
-use crate::freezer::{Frozen, PodCgroup, Writers};
+use crate::freezer::{PodCgroup, Writers};
 use crate::position::record;
 use crate::record_file;
 use crate::single_file::{self, FileKey};
-use crate::stage::entry::{Activity, unless_gone};
-use crate::stage::{self, Pass, SETTLE_TIME, Stage, changed_since, in_private_mounts};
+use crate::stage::checkpoint::CheckpointLocks;
+use crate::stage::database::{Database, Databases};
+use crate::stage::entry::{Activity, CLOCK_TICK, timestamp_step, unless_gone};
+use crate::stage::settle::{LiveCause, PauseLimits, Settled, Settler};
+use crate::stage::source::Source;
+use crate::stage::{self, SETTLE_TIME, Stage, changed_since, in_private_mounts};
 use crate::static_volume::excludes::Excludes;
 
 /// In the agent directory: a file for each run whose snapshots may claim a consistency that was not verified.
 const UNVERIFIED: &str = "unverified-snapshots";
 /// A Pod that keeps files open for writing is likely to return to those that it wrote within this time.
 const WORKING_SET_AGE: Duration = Duration::from_hours(1);
-/// Longer than a step of the clock that timestamps files.
-const CLOCK_TICK: Duration = Duration::from_millis(50);
 
 pub(super) struct Request {
     pub(super) volumes: Vec<Volume>,
@@ -55,7 +57,7 @@ pub(super) struct Request {
     pub(super) pods: Vec<PodCgroup>,
     /// A Pod runs whose cgroup was not found.
     pub(super) lacks_freezer: bool,
-    pub(super) max_pause: Duration,
+    pub(super) max_pause: PauseLimits,
     pub(super) agent_dir: PathBuf,
     /// A revision of the datastore from after the task was posted.
     pub(super) revision: u64,
@@ -67,9 +69,24 @@ enum CopyPolicy {
     InUse,
     Recent,
     All,
-    /// For lack of space, as is the next.
+    /// For lack of space, as are the next. A locked database is not copied, and stays locked for the upload.
     Open,
     Nothing,
+    /// A database that seemed quiet has changed during the upload.
+    NothingWhole,
+}
+
+/// What is known of the databases in a live stage.
+enum Wholeness {
+    /// They are whole for as long as [`Stage::staged_digest`] is this.
+    WhileUnchanged(u64),
+    Torn(Database),
+}
+
+impl CopyPolicy {
+    fn is_nothing(self) -> bool {
+        matches!(self, Self::Nothing | Self::NothingWhole)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +116,7 @@ struct Descent {
 struct Capture<'a> {
     request: &'a Request,
     restic: &'a Restic,
+    began: SystemTime,
     order: Order,
     /// For each volume.
     descents: Vec<Descent>,
@@ -106,6 +124,7 @@ struct Capture<'a> {
     directories: Vec<(PathBuf, PathBuf)>,
 }
 
+/// A snapshot with a torn database is returned as incomplete. It is no backup, and its warning says why.
 pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<Captured>> {
     // This also keeps Pods from being paused for a repository that is down.
     let copies = restic.copies(restic.list()?);
@@ -122,6 +141,7 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
     let capture = Capture {
         request,
         restic,
+        began: SystemTime::now(),
         order,
         descents,
         directories,
@@ -146,14 +166,14 @@ pub(super) fn capture(request: &Request, restic: &Restic) -> anyhow::Result<Vec<
             (Err(Error::Stage(stage::Error::Changed)), CopyPolicy::Recent) => CopyPolicy::All,
             (Err(Error::Stage(stage::Error::NoSpace(_))), CopyPolicy::InUse) => CopyPolicy::Open,
             (Err(Error::Stage(stage::Error::Changed)), CopyPolicy::Open) => {
-                live_because =
-                    Some("there is not enough free space to copy the files that change".to_owned());
+                live_because = Some(LiveCause::NoSpaceForChanges);
                 CopyPolicy::Nothing
             }
-            (Err(Error::Stage(stage::Error::NoSpace(error))), before)
-                if before != CopyPolicy::Nothing =>
-            {
-                live_because = Some(format!("the files in use could not be copied: {error}"));
+            (Err(Error::Stage(stage::Error::Changed)), CopyPolicy::Nothing) => {
+                CopyPolicy::NothingWhole
+            }
+            (Err(Error::Stage(stage::Error::NoSpace(error))), before) if !before.is_nothing() => {
+                live_because = Some(LiveCause::NoSpace(error.to_string()));
                 CopyPolicy::Nothing
             }
             (Err(Error::Restic(error @ restic::Error::Incomplete { .. })), _) => {
@@ -218,6 +238,7 @@ pub(super) fn describe(volume: &Volume, stage: &Stage, common: Snapshot) -> Snap
         allocated_bytes: stage.size.allocated_bytes,
         has_holes: stage.size.has_holes,
         is_file: volume.is_file(),
+        has_logs: stage.has_logs(),
         ..common
     }
 }
@@ -281,7 +302,7 @@ impl Capture<'_> {
     fn attempt(
         &self,
         copying: CopyPolicy,
-        mut live_because: Option<String>,
+        live_because: Option<LiveCause>,
     ) -> Result<Vec<Captured>, Error> {
         let (request, control) = (self.request, &self.restic.control);
         let is_running = !request.pods.is_empty() || request.lacks_freezer;
@@ -291,32 +312,50 @@ impl Capture<'_> {
                 .iter()
                 .filter_map(|(source, _)| Some(source.metadata().ok()?.dev())),
         );
+        let mut writers = Writers::of(&request.pods, &devices);
+        let is_active = |file: &Metadata| {
+            !copying.is_nothing()
+                && (writers.open.contains(&file.ino())
+                    || changed_since(file, self.began - WORKING_SET_AGE))
+        };
+        let mut sources = Vec::new();
+        for (index, (path, _)) in self.directories.iter().enumerate() {
+            let source = Source::of(&request.volumes[index], path, &request.agent_dir);
+            // Without a Pod, the first attempt takes all files for quiet, and checks that afterwards.
+            let databases = (is_running || copying != CopyPolicy::InUse)
+                .then(|| {
+                    Databases::lock(
+                        &source,
+                        &request.excludes[index],
+                        &is_active,
+                        &self.restic.reserve,
+                    )
+                })
+                .transpose()?;
+            sources.push((source, databases.unwrap_or_default()));
+        }
+
         // So that what was written just before this backup has settled.
         std::thread::sleep(CLOCK_TICK);
         let scanned = SystemTime::now();
-        let mut writers = Writers::of(&request.pods, &devices);
+        writers = Writers::of(&request.pods, &devices);
         let age = if copying == CopyPolicy::InUse && writers.open.is_empty() {
             SETTLE_TIME
         } else {
             WORKING_SET_AGE
         };
         let quiet_since = SystemTime::now() - age;
-        let activity = |file: &Metadata| {
+        let activity = |file: &Metadata, databases: &Databases| {
             let is_open =
                 writers.open.contains(&file.ino()) || writers.mapped.contains(&file.ino());
-            // Some file systems keep only seconds.
-            let tick = if file.ctime_nsec() % 10_000_000 == 0 {
-                SETTLE_TIME
-            } else {
-                CLOCK_TICK
-            };
             match copying {
-                CopyPolicy::Nothing => Activity::Quiet,
+                CopyPolicy::Nothing | CopyPolicy::NothingWhole => Activity::Quiet,
+                CopyPolicy::Open if databases.locks.protects(file) => Activity::Quiet,
                 CopyPolicy::InUse if !is_running => Activity::Quiet,
                 CopyPolicy::All => Activity::InUse,
                 _ if is_open => Activity::InUse,
                 _ if !changed_since(file, quiet_since) => Activity::Quiet,
-                _ if changed_since(file, scanned - tick) => Activity::InUse,
+                _ if changed_since(file, scanned - timestamp_step(file)) => Activity::InUse,
                 CopyPolicy::Open => Activity::Quiet,
                 // All names of a file have to be treated alike.
                 CopyPolicy::InUse if file.is_dir() || file.nlink() == 1 => Activity::Recent,
@@ -324,59 +363,83 @@ impl Capture<'_> {
             }
         };
         let mut stages = Vec::new();
-        for (index, (source, work)) in self.directories.iter().enumerate() {
+        for (index, (source, databases)) in sources.into_iter().enumerate() {
+            let (_, work) = &self.directories[index];
             let target = single_file::path_in(work, &request.volumes[index]);
             create_private_dir(&target.with_file_name("")).map_err(io::Error::other)?;
-            stages.push(Stage::plan(
-                source,
-                &target,
-                &request.excludes[index],
-                &activity,
-            )?);
+            let activity = |file: &Metadata| activity(file, &databases);
+            let mut stage = Stage::plan(source, &target, &request.excludes[index], &activity)?;
+            stage.databases = databases;
+            stages.push(stage);
         }
         control.begin(
             "copying files in use",
             stages.iter().map(Stage::bytes_to_copy).sum(),
         );
+        let settler = Settler {
+            pods: &request.pods,
+            lacks_freezer: request.lacks_freezer,
+            limits: request.max_pause,
+            agent_dir: &request.agent_dir,
+            reserve: &self.restic.reserve,
+            control,
+        };
         let began = Instant::now();
-        self.sync(&mut stages, &writers, None)?;
+        settler.sync(&mut stages, &writers)?;
         if began.elapsed() > Duration::from_secs(1) {
             // Leaves less for the pause.
-            self.sync(&mut stages, &writers, None)?;
+            settler.sync(&mut stages, &writers)?;
         }
-        let (mut time, mut pause) = (Timestamp::now(), Duration::ZERO);
-        if live_because.is_none() && stages.iter().any(Stage::has_copies) {
-            live_because = self.sync_frozen(&mut stages, &mut writers, (&mut time, &mut pause))?;
-            if live_because.is_some() {
-                self.sync(&mut stages, &writers, None)?;
+
+        let needs_pause = live_because.is_none() && stages.iter().any(Stage::has_copies);
+        let settled = if needs_pause {
+            settler.settle(&mut stages, &mut writers)?
+        } else {
+            Settled {
+                time: Timestamp::now(),
+                pause: Duration::ZERO,
+                live_because,
             }
+        };
+        let mut wholeness = Vec::new();
+        if settled.live_because.is_some() {
+            wholeness = self.inspect(&stages, &writers, copying != CopyPolicy::NothingWhole)?;
+        }
+        if needs_pause {
             verify(&stages)?;
         }
-        let consistency = match (&live_because, is_running) {
+        if copying != CopyPolicy::Open {
+            for stage in &mut stages {
+                stage.databases.locks = CheckpointLocks::default();
+            }
+        }
+
+        let consistency = match (&settled.live_because, is_running) {
             (Some(_), _) => Consistency::Live,
             (None, true) => Consistency::Frozen,
             (None, false) => Consistency::Stopped,
         };
         let common = Snapshot {
-            time,
+            time: settled.time,
             consistency,
             run: random_id(),
             cluster: self.restic.repository.cluster.clone(),
             order: self.order.clone(),
             ..Snapshot::default()
         };
-        self.upload_all(&stages, &common, pause, live_because)
+        self.upload_all(&stages, &common, &settled, &wholeness)
     }
 
-    /// Uploads each stage, and then the receipt.
+    /// Uploads each stage, and then the receipt. `wholeness` is for each stage if they are live.
     fn upload_all(
         &self,
         stages: &[Stage],
         common: &Snapshot,
-        pause: Duration,
-        live_because: Option<String>,
+        settled: &Settled,
+        wholeness: &[Wholeness],
     ) -> Result<Vec<Captured>, Error> {
         let request = self.request;
+        let live_because = settled.live_because.as_ref();
         let marker = self.mark_unverified(&common.run);
         let mut captured = Vec::new();
         for (index, volume) in request.volumes.iter().enumerate() {
@@ -403,6 +466,12 @@ impl Capture<'_> {
             if let Some(uid) = new_uid {
                 snapshot.static_uid.clone_from(uid);
             }
+            let mut warning = live_because.map(LiveCause::to_string);
+            if let Some(Wholeness::Torn(database)) = wholeness.get(index) {
+                snapshot.consistency = Consistency::Incomplete;
+                snapshot.is_torn = true;
+                warning = live_because.map(|cause| cause.explain(database));
+            }
             let encrypted = request.keys[index]
                 .as_ref()
                 .map(|key| key.encrypt(work, &self.restic.reserve))
@@ -412,20 +481,27 @@ impl Capture<'_> {
             if matches!(uploaded, Err(restic::Error::Incomplete { .. })) && live_because.is_none() {
                 verify(stages)?;
             }
-            let pause_millis = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
+            let pause_millis = u64::try_from(settled.pause.as_millis()).unwrap_or(u64::MAX);
             let snapshot = uploaded?;
             captured.push(Captured {
                 record: snapshot.packed_record.clone(),
                 snapshot,
                 pause_millis,
-                warning: live_because.clone(),
+                warning,
                 newer_snapshot: newer.clone(),
                 begins_line: new_uid.is_some(),
-                lacks_log: volume.is_file() && has_sqlite_log(&single_file::path_in(work, volume))?,
+                lacks_log: false,
             });
         }
         if live_because.is_none() {
             verify(stages)?;
+        }
+        for (stage, wholeness) in stages.iter().zip(wholeness) {
+            if let Wholeness::WhileUnchanged(digest) = wholeness
+                && stage.staged_digest()? != *digest
+            {
+                return Err(stage::Error::Changed.into());
+            }
         }
         receipt::write(self.restic, &common.run, request.claims.clone())?;
         // If it came back after a power cut, a good snapshot would be disowned.
@@ -435,76 +511,24 @@ impl Capture<'_> {
         Ok(captured)
     }
 
-    fn sync(
+    /// Finds the databases whose copies are not whole, after passes during which the Pods may have written.
+    fn inspect(
         &self,
-        stages: &mut [Stage],
+        stages: &[Stage],
         writers: &Writers,
-        deadline: Option<Instant>,
-    ) -> Result<(), stage::Error> {
-        let pass = Pass {
-            mapped: &writers.mapped,
-            deadline,
-            reserve: &self.restic.reserve,
-            control: &self.restic.control,
+        trusts_quiet: bool,
+    ) -> io::Result<Vec<Wholeness>> {
+        let may_have_changed = |file: &Metadata| {
+            !trusts_quiet
+                || writers.mapped.contains(&file.ino())
+                || changed_since(file, self.began - SETTLE_TIME)
         };
-        stages.iter_mut().try_for_each(|stage| stage.sync(&pass))
-    }
-
-    /// The last pass, with the Pods paused. Returns why the stages are not of one instant.
-    fn sync_frozen(
-        &self,
-        stages: &mut [Stage],
-        writers: &mut Writers,
-        (time, pause): (&mut Timestamp, &mut Duration),
-    ) -> Result<Option<String>, Error> {
-        let Request {
-            pods,
-            max_pause,
-            agent_dir,
-            ..
-        } = self.request;
-        if self.request.lacks_freezer {
-            return Ok(Some("the Pod has no cgroup that can be frozen".to_owned()));
-        }
-        let too_long = format!(
-            "the Pod would have been paused for more than {max_pause:?}; see `sampan backup setup --max-pause`"
-        );
-        let frozen = match (!pods.is_empty())
-            .then(|| Frozen::freeze(pods, *max_pause, agent_dir))
-            .transpose()
-        {
-            Ok(frozen) => frozen,
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                *pause = *max_pause;
-                return Ok(Some(too_long));
-            }
-            Err(error) => return Ok(Some(format!("cannot freeze the Pod: {error}"))),
+        let inspect = |stage: &Stage| {
+            let digest = stage.staged_digest()?;
+            let torn = stage.torn_database(&may_have_changed)?;
+            Ok(torn.map_or(Wholeness::WhileUnchanged(digest), Wholeness::Torn))
         };
-        *time = Timestamp::now();
-        let deadline = frozen.as_ref().map(|frozen| frozen.began + *max_pause);
-        writers.add_mapped(pods);
-        let digests = |stages: &[Stage]| {
-            stages
-                .iter()
-                .map(Stage::digest)
-                .collect::<io::Result<Vec<_>>>()
-        };
-        let before = digests(stages)?;
-        let synced = self.sync(stages, writers, deadline);
-        let is_unchanged = synced.is_ok() && digests(stages)? == before;
-        *pause = frozen
-            .as_ref()
-            .map(|frozen| frozen.began.elapsed())
-            .unwrap_or_default();
-        drop(frozen);
-        match synced {
-            Ok(()) | Err(stage::Error::Deadline) if *pause >= *max_pause => Ok(Some(too_long)),
-            Ok(()) if is_unchanged => Ok(None),
-            Ok(()) => Ok(Some(
-                "a process outside the claim's Pods was writing to the volume".to_owned(),
-            )),
-            Err(error) => Err(error.into()),
-        }
+        stages.iter().map(inspect).collect()
     }
 
     fn upload(
@@ -538,7 +562,13 @@ impl Capture<'_> {
             Err(restic::Error::Incomplete {
                 is_only_vanished: true,
                 ..
-            }) if snapshot.consistency == Consistency::Live => String::new(),
+            }) if matches!(
+                snapshot.consistency,
+                Consistency::Live | Consistency::Incomplete
+            ) =>
+            {
+                String::new()
+            }
             called => called?,
         };
         let summary = output

@@ -1,6 +1,7 @@
 //! A volume that is a single file. Its copies are directories with that one file, which is encrypted in the repository.
 //!
 //! In format 1, the snapshot has the tag `single-file` and holds `data/file.age`. Another format needs another name for that file.
+//! Format 2 adds the tag `sqlite-logs`, and `data/file-wal.age` or `data/file-journal.age`. Version 0.8 restores the file alone.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -8,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use sampan_util::disk;
+use sampan_volumes_backup_core::plan::database::SQLITE_DURABLE_SUFFIXES;
 use sampan_volumes_backup_core::{DATA, Volume, file_key};
 use sampan_volumes_backup_repository::control::Reserve;
 
@@ -18,8 +20,6 @@ use crate::stage::file::Copier;
 
 /// The file's name in a copy on its node.
 pub(crate) const PLAIN: &str = "file";
-/// Its name in a snapshot.
-const ENCRYPTED: &str = "file.age";
 /// The passphrase is random, so nothing is gained by making a guess expensive.
 const WORK_FACTOR: u8 = 10;
 
@@ -52,19 +52,45 @@ pub(crate) fn path_in(copy: &Path, volume: &Volume) -> PathBuf {
     }
 }
 
+/// The path in `copy` of the file, or of its log with this suffix.
+pub(crate) fn plain_in(copy: &Path, suffix: &str) -> PathBuf {
+    copy.join(DATA).join(format!("{PLAIN}{suffix}"))
+}
+
+/// The same in a snapshot.
+fn encrypted_in(snapshot: &Path, suffix: &str) -> PathBuf {
+    plain_in(snapshot, suffix).with_extension("age")
+}
+
 impl FileKey {
     /// Returns a directory inside `copy` that is like it, but has the file encrypted. Blocking.
     pub(crate) fn encrypt(&self, copy: &Path, reserve: &Reserve) -> io::Result<PathBuf> {
         let upload = copy.join("encrypted");
         unless_gone(fs::remove_dir_all(&upload))?;
         disk::create_dir(&upload.join(DATA), disk::PRIVATE_DIRECTORY)?;
-        let source = Entry::open(&copy.join(DATA).join(PLAIN))?;
+        self.encrypt_part(copy, &upload, "", reserve)?;
+        for suffix in SQLITE_DURABLE_SUFFIXES {
+            if disk::entry(&plain_in(copy, suffix))?.is_some() {
+                self.encrypt_part(copy, &upload, suffix, reserve)?;
+            }
+        }
+        Ok(upload)
+    }
+
+    fn encrypt_part(
+        &self,
+        copy: &Path,
+        upload: &Path,
+        suffix: &str,
+        reserve: &Reserve,
+    ) -> io::Result<()> {
+        let source = Entry::open(&plain_in(copy, suffix))?;
         // It may have become a link just before it was copied.
         if !source.metadata.is_file() {
             return Err(io::Error::other("the volume is no longer a file"));
         }
         reserve.check_temporary(copy, source.metadata.len())?;
-        let target = upload.join(DATA).join(ENCRYPTED);
+        let target = encrypted_in(upload, suffix);
 
         let mut recipient = age::scrypt::Recipient::new(self.0.as_str().into());
         recipient.set_work_factor(WORK_FACTOR);
@@ -74,14 +100,25 @@ impl FileKey {
             .wrap_output(File::create_new(&target)?)?;
         io::copy(&mut File::open(source.path())?, &mut output)?;
         output.finish()?;
-        Copier::default().copy_attributes(&source.path(), &source.metadata, &target)?;
-        Ok(upload)
+        Copier::default().copy_attributes(&source.path(), &source.metadata, &target)
     }
 
     /// Decrypts the file in a downloaded snapshot. Blocking.
     pub(crate) fn decrypt(&self, download: &Path) -> anyhow::Result<()> {
-        let source = download.join(DATA).join(ENCRYPTED);
-        let target = download.join(DATA).join(PLAIN);
+        self.decrypt_part(download, "")?;
+        for suffix in SQLITE_DURABLE_SUFFIXES {
+            // Only what the project's key has encrypted may reach the database.
+            disk::remove(&plain_in(download, suffix))?;
+            if disk::entry(&encrypted_in(download, suffix))?.is_some() {
+                self.decrypt_part(download, suffix)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn decrypt_part(&self, download: &Path, suffix: &str) -> anyhow::Result<()> {
+        let source = encrypted_in(download, suffix);
+        let target = plain_in(download, suffix);
         // Every node can write a snapshot, and so plant a link.
         let metadata = disk::entry(&source)?.filter(fs::Metadata::is_file);
         let metadata =
@@ -107,24 +144,8 @@ impl FileKey {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use sampan_data_dir::Scratch;
-    use sampan_volumes_backup_core::single_file::has_sqlite_log;
 
     use super::*;
-
-    #[test]
-    fn a_database_with_a_write_ahead_log_is_known_by_its_header() {
-        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-file-log").unwrap();
-        let file = scratch.path.join("notes");
-        for (content, expected) in [
-            (&b"SQLite format 3\0\x10\0\x02\x02"[..], true),
-            (b"SQLite format 3\0\x10\0\x01\x01", false),
-            (&[2; 20], false),
-            (b"", false),
-        ] {
-            fs::write(&file, content).unwrap();
-            assert_eq!(has_sqlite_log(&file).unwrap(), expected);
-        }
-    }
 
     #[test]
     fn a_file_that_does_not_fit_a_second_time_is_not_encrypted() {
@@ -137,6 +158,25 @@ mod tests {
         let refused = FileKey("key".into()).encrypt(&scratch.path, &Reserve::none());
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert!(!scratch.path.join("encrypted/data/file.age").exists());
+    }
+
+    #[test]
+    fn a_snapshot_of_format_2_has_the_logs() {
+        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-file-logs").unwrap();
+        let data = scratch.path.join("data");
+        fs::create_dir(&data).unwrap();
+        let names = ["file", "file-wal", "file-journal"];
+        for name in names {
+            let frozen = include_bytes!("single_file/format-1.age");
+            fs::write(data.join(format!("{name}.age")), frozen).unwrap();
+        }
+
+        FileKey("test-only-key".into())
+            .decrypt(&scratch.path)
+            .unwrap();
+        for name in names {
+            assert_eq!(fs::read(data.join(name)).unwrap(), b"100 records\n");
+        }
     }
 
     #[test]

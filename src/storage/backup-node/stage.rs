@@ -4,13 +4,17 @@
 //! into the tree, which costs neither space nor time; [`Stage::is_intact`] shows afterwards that they have not changed.
 //! The mounts are read-only, and exist only for the thread of [`in_private_mounts`].
 
+pub(super) mod checkpoint;
 pub(super) mod copy;
+pub(super) mod database;
 pub(super) mod entry;
 pub(super) mod file;
+pub(super) mod settle;
+pub(super) mod source;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
@@ -19,11 +23,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{CWD, FileType, Mode};
 use rustix::mount::{MountFlags, MountPropagationFlags};
+use sampan_volumes_backup_core::plan::database::{SQLITE_DURABLE_SUFFIXES, with_suffix};
 use sampan_volumes_backup_repository::control::{Control, Reserve};
 
 use crate::static_volume::excludes::Excludes;
+use checkpoint::Committed;
+use database::{Database, Databases};
 use entry::{Activity, Entry, Summary, Survey, check_depth, stamp, unless_gone};
 use file::Copier;
+use source::Source;
 
 /// A write is timestamped when it begins, and by a coarse clock. A file that changed this recently may change again unseen.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(10);
@@ -98,11 +106,27 @@ struct Copy {
     inode: u64,
     /// `None` if an equal stamp would prove nothing.
     stamp: Option<u64>,
+    /// How much of a write-ahead log need not be read again.
+    committed: Option<Committed>,
+}
+
+/// What a pass covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// The selected paths, and the directories above them.
+    Selected,
+    /// All but the selected paths, whose copies are final.
+    Unpinned,
 }
 
 pub(super) struct Stage {
-    source: PathBuf,
+    source: Source,
     target: PathBuf,
+    pub(super) databases: Databases,
+    scope: Scope,
+    /// The parts of the databases that are copied first in a pause.
+    selected: BTreeSet<PathBuf>,
     pub(super) excludes: Excludes,
     pub(super) size: Summary,
     /// By relative path: what is to be mounted, and what is.
@@ -121,23 +145,27 @@ pub(super) struct Stage {
 impl Stage {
     /// `target` does not exist yet.
     pub(super) fn plan(
-        source: &Path,
+        source: impl Into<Source>,
         target: &Path,
         excludes: &Excludes,
         activity: &dyn Fn(&Metadata) -> Activity,
     ) -> io::Result<Self> {
+        let source: Source = source.into();
         let mut survey = Survey {
             activity,
             skips: &|path| excludes.covers(path),
             quiet: Vec::new(),
         };
-        let size = survey.walk(&Entry::open(source)?, Path::new(""), 0)?;
+        let size = survey.walk(&Entry::open(&source.path)?, Path::new(""), 0)?;
         let mut quiet = survey.quiet;
         quiet.extend((size.activity == Activity::Quiet).then(|| (PathBuf::new(), size)));
         quiet.sort_by_key(|(_, one)| std::cmp::Reverse((one.has_hard_links, one.allocated_bytes)));
         quiet.truncate(MAX_MOUNTS);
         Ok(Self {
-            source: source.to_owned(),
+            source,
+            databases: Databases::default(),
+            scope: Scope::All,
+            selected: BTreeSet::new(),
             target: target.to_owned(),
             excludes: excludes.clone(),
             size,
@@ -162,16 +190,73 @@ impl Stage {
 
     /// Whether anything is copied, and so needs a freeze.
     pub(super) fn has_copies(&self) -> bool {
-        !self.mounted.contains_key(Path::new(""))
+        !self.mounted.contains_key(Path::new("")) || self.has_logs()
+    }
+
+    /// Whether it has a log of a single file.
+    pub(super) fn has_logs(&self) -> bool {
+        self.logs().any(|log| self.copies.contains_key(&log))
+    }
+
+    /// The relative paths of the logs that a single file may have.
+    fn logs(&self) -> impl Iterator<Item = PathBuf> + use<> {
+        let suffixes = self.source.is_file().then_some(SQLITE_DURABLE_SUFFIXES);
+        suffixes.into_iter().flatten().map(PathBuf::from)
     }
 
     /// Brings the tree up to date.
     pub(super) fn sync(&mut self, pass: &Pass<'_>) -> Result<(), Error> {
         self.links.clear();
         self.bytes_seen = 0;
-        let synced = self.sync_entry(&Entry::open(&self.source)?, Path::new(""), 0, pass);
+        let synced = self.sync_entry(&Entry::open(&self.source.path)?, Path::new(""), 0, pass);
         self.planned.clear();
+        synced?;
+
+        for log in self.logs() {
+            match self.source.open(&log)? {
+                Some(entry) => self.sync_entry(&entry, &log, 0, pass)?,
+                None => self.discard(&log)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::sync`], for only the databases that are not locked.
+    pub(super) fn sync_databases(&mut self, pass: &Pass<'_>) -> Result<(), Error> {
+        self.selected = self
+            .databases
+            .unlocked()
+            .flat_map(Database::parts)
+            .collect();
+        self.scope = Scope::Selected;
+        let synced = self.sync(pass);
+        self.scope = Scope::All;
         synced
+    }
+
+    /// Has later passes leave what [`Self::sync_databases`] has copied.
+    pub(super) fn pin_databases(&mut self) {
+        self.scope = Scope::Unpinned;
+    }
+
+    fn is_out_of_scope(&self, relative: &Path) -> bool {
+        let is_selected = || {
+            relative
+                .ancestors()
+                .any(|path| self.selected.contains(path))
+        };
+        match self.scope {
+            Scope::All => false,
+            Scope::Selected => !is_selected() && !self.leads_to_selected(relative),
+            Scope::Unpinned => is_selected(),
+        }
+    }
+
+    fn leads_to_selected(&self, relative: &Path) -> bool {
+        let mut from_here = self.selected.range(relative.to_owned()..);
+        from_here
+            .next()
+            .is_some_and(|path| path.starts_with(relative))
     }
 
     /// Equal before and after a pass if nothing wrote to the copied files in between.
@@ -179,7 +264,8 @@ impl Stage {
         let skips = |path: &Path| {
             !self.has_copies() || self.mounted.contains_key(path) || self.excludes.covers(path)
         };
-        Ok(Survey::whole(&Entry::open(&self.source)?, &skips)?.digest)
+        let tree = Survey::whole(&Entry::open(&self.source.path)?, &skips)?.digest;
+        Ok(tree.wrapping_add(self.digest_of(self.logs(), &|log| self.source.open(log))?))
     }
 
     /// Whether all that is mounted is as it was when the stage was planned.
@@ -199,7 +285,10 @@ impl Stage {
     }
 
     fn staged(&self, relative: &Path) -> PathBuf {
-        self.target.iter().chain(relative).collect()
+        match relative.to_str() {
+            Some(suffix) if self.source.is_file() => with_suffix(&self.target, suffix),
+            _ => self.target.iter().chain(relative).collect(),
+        }
     }
 
     fn sync_entry(
@@ -209,6 +298,9 @@ impl Stage {
         depth: usize,
         pass: &Pass<'_>,
     ) -> Result<(), Error> {
+        if self.is_out_of_scope(relative) {
+            return Ok(());
+        }
         pass.check()?;
         let (metadata, target) = (&entry.metadata, self.staged(relative));
         if let Some(mounted) = self.mounted.get(relative) {
@@ -254,6 +346,7 @@ impl Stage {
         let is_reusable = copy.is_some()
             && (kind.is_dir() || kind.is_file())
             && target.symlink_metadata()?.file_type() == kind;
+        let copied = copy.filter(|_| is_reusable).and_then(|copy| copy.committed);
         if !is_reusable {
             self.discard(relative)?;
             if kind.is_socket() {
@@ -262,24 +355,31 @@ impl Stage {
             create(entry, &target)?;
         }
         let inode = metadata.ino();
-        self.copies
-            .insert(relative.to_owned(), Copy { inode, stamp: None });
+        let unfinished = Copy {
+            inode,
+            stamp: None,
+            committed: None,
+        };
+        self.copies.insert(relative.to_owned(), unfinished);
+        let committed = self.databases.locks.committed(metadata);
+        let is_locked = self.databases.locks.protects(metadata);
         if kind.is_dir() {
             self.sync_directory(entry, relative, depth, pass)?;
         } else if kind.is_file() {
-            self.sync_content(entry, &target, pass)?;
+            let same_log =
+                copied.filter(|copied| committed.is_some_and(|now| now.salt == copied.salt));
+            self.sync_content(entry, &target, same_log.map_or(0, |log| log.bytes), pass)?;
         }
         self.copier
             .copy_attributes(&entry.path(), metadata, &target)?;
-        if !is_mapped && !changed_since(metadata, began - SETTLE_TIME) {
-            self.copies.insert(
-                relative.to_owned(),
-                Copy {
-                    inode,
-                    stamp: Some(stamp(metadata)),
-                },
-            );
-        }
+        let has_settled =
+            is_locked || (!is_mapped && !changed_since(metadata, began - SETTLE_TIME));
+        let finished = Copy {
+            inode,
+            stamp: has_settled.then(|| stamp(metadata)),
+            committed,
+        };
+        self.copies.insert(relative.to_owned(), finished);
         Ok(())
     }
 
@@ -311,7 +411,14 @@ impl Stage {
         Ok(())
     }
 
-    fn sync_content(&mut self, entry: &Entry, target: &Path, pass: &Pass<'_>) -> Result<(), Error> {
+    /// The copy has the bytes before `from` already.
+    fn sync_content(
+        &mut self,
+        entry: &Entry,
+        target: &Path,
+        from: u64,
+        pass: &Pass<'_>,
+    ) -> Result<(), Error> {
         // A lease of the Pod's must not make us wait.
         let source = File::options()
             .read(true)
@@ -334,7 +441,7 @@ impl Stage {
             }
         }
         let seen = &mut self.bytes_seen;
-        self.copier.update(&source, &copy, |bytes| {
+        self.copier.update(&source, &copy, from, |bytes| {
             *seen += bytes;
             if *seen % SPACE_CHECK_BYTES < bytes {
                 pass.control.advance(*seen);
@@ -346,8 +453,14 @@ impl Stage {
         })
     }
 
-    /// Never removes anything through a mount.
+    /// Never removes anything through a mount, nor what is pinned.
     fn discard(&mut self, relative: &Path) -> Result<(), Error> {
+        if self.is_out_of_scope(relative) {
+            return Ok(());
+        }
+        if self.scope == Scope::Unpinned && self.leads_to_selected(relative) {
+            return Err(Error::Changed);
+        }
         let mut from_here = self.mounted.range(relative.to_owned()..);
         if from_here
             .next()

@@ -5,6 +5,7 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, Error, Patch, optional};
 use sampan_types::backup::{ClusterJob, DELETED, NAME, POLICY, Policy, SET_UP, Status};
 use sampan_volumes_backup_core::plan::deleted::DeletedVolumes;
+use sampan_volumes_backup_core::schedule::pause::MaxPause;
 use serde_json::json;
 
 use crate::NAMESPACE;
@@ -12,6 +13,8 @@ use crate::offsite::{APPEND_ONLY, LAST_ADDRESS};
 
 /// The policy as it was when backups were turned off. The next setup starts from it.
 pub(crate) const LAST_POLICY: &str = "last-policy";
+/// Present once the owner has set the max pause, even to its default. Version 0.8 would drop a field of the policy.
+const HAS_SET_PAUSE: &str = "has-set-max-pause";
 /// A digest of the volumes that the cluster's last backup knew.
 pub const VOLUMES: &str = "volumes";
 /// A random ID, by which a command asks the leader to back the cluster up now.
@@ -56,6 +59,15 @@ impl Config {
         self.policy().or_else(last).unwrap_or_default()
     }
 
+    pub fn max_pause(&self) -> MaxPause {
+        MaxPause::of(&self.settings(), self.value(HAS_SET_PAUSE).is_some())
+    }
+
+    /// Records that the policy's max pause is the owner's choice.
+    pub async fn confirm_max_pause(client: &Client) -> Result<(), Error> {
+        Self::write(client, json!({HAS_SET_PAUSE: "true"})).await
+    }
+
     /// When the present repository was set up, or restored from. Up to version 0.4, only the ConfigMap's age tells that.
     pub fn set_up_at(&self) -> Option<Timestamp> {
         let created = self.0.metadata.creation_timestamp.as_ref();
@@ -74,6 +86,7 @@ impl Config {
         };
         change[LAST_POLICY] = json!(settings).to_string().into();
         change[LAST_ADDRESS] = json!(self.last_offsite());
+        change[HAS_SET_PAUSE] = json!(self.value(HAS_SET_PAUSE));
         change[APPEND_ONLY] = json!(self.value(APPEND_ONLY));
         change
     }

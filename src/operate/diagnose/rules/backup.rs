@@ -92,8 +92,13 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
             stored(error)
         ),
     };
-    let mut finding =
-        Finding::new(Layer::Storage, cause, volume_command("backup", claim)).warning();
+    // The same backup would fail again.
+    let step = if cause.contains("needs a pause of more than") {
+        command!("sudo sampan backup setup --max-pause DURATION")
+    } else {
+        volume_command("backup", claim)
+    };
+    let mut finding = Finding::new(Layer::Storage, cause, step).warning();
     if let Some(error) = &status.error {
         let own = format!("claim/{}/{}", claim.namespace(), claim.name());
         finding = finding.keyed(key(error, &own));

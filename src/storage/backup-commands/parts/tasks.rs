@@ -3,16 +3,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::jiff::Timestamp;
 use parking_lot::Mutex;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Waiter};
 use sampan_message::Untrusted;
+use sampan_types::release::{self, NodeLacks, Release};
 use sampan_volumes_backup_core::plan::source::Source;
 use sampan_volumes_backup_core::task::{self, Action, Damage, Destination, Outcome};
 use sampan_volumes_backup_core::update::record::ImageRecord;
 use sampan_volumes_backup_core::{Volume, outage};
+use sampan_volumes_backup_repository::config::Config;
 
 use crate::Dialog;
 use crate::parts::node::{NodeError, ready_node};
@@ -27,6 +29,8 @@ pub enum TaskError {
     Api(#[from] Error),
     #[error(transparent)]
     Node(#[from] NodeError),
+    #[error(transparent)]
+    NodeLacks(#[from] NodeLacks),
     #[error("node {0} runs an older version of Sampan, which cannot do this")]
     OlderNode(String),
     #[error("node {0} does not respond; upgrade it if it runs an older version")]
@@ -70,7 +74,17 @@ impl Tasks {
         node: &str,
         action: Action,
     ) -> Result<Outcome, TaskError> {
-        ready_node(&self.client, node).await?;
+        let object = ready_node(&self.client, node).await?;
+        match &action {
+            Action::Backup { volumes, .. } => self.publish_pause(volumes).await?,
+            // An older node would restore the database without its last commits.
+            Action::Fetch { snapshot, .. } | Action::FetchPart { snapshot, .. }
+                if snapshot.has_logs =>
+            {
+                release::require(&object, Release::new(0, 9))?;
+            }
+            _ => {}
+        }
         let is_known = action.is_known_to_all_versions();
         let id = task::submit(&self.client, node, action, false).await?;
         *self.awaited.lock() = Some((node.to_owned(), id.clone()));
@@ -83,6 +97,19 @@ impl Tasks {
         .await;
         task::remove(&self.client, node, &id).await?;
         outcome
+    }
+
+    /// Tells the node of these volumes for how long it may pause their databases.
+    async fn publish_pause(&self, volumes: &[String]) -> Result<(), Error> {
+        let max_pause = Config::load(&self.client).await?.max_pause();
+        let all = ListParams::default();
+        for name in volumes {
+            if let Some(volume) = Volume::get(&self.client, name).await? {
+                let pods: Vec<Pod> = self.client.list(volume.claim.namespace(), &all).await?;
+                max_pause.publish(&self.client, &volume, &pods).await?;
+            }
+        }
+        Ok(())
     }
 
     /// A node reports on all tasks that it understands at once, so the response to a later one settles this.

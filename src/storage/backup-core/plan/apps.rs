@@ -9,7 +9,6 @@ use sampan_types::app::{App, AppKind, volume_title, workload_of};
 use sampan_types::keys;
 use serde_json::{Value, json};
 
-use crate::coverage::unmounted_logs;
 use crate::inventory::{self, Access};
 use crate::update::undo::UndoSubject;
 use crate::update::workload;
@@ -133,7 +132,6 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
     for object in workloads.iter().filter(is_current) {
         let contents = apps.entry(App::of(object)).or_insert_with_key(empty);
         contents.workloads.insert(workload_of(object));
-        contents.host_paths.extend(unmounted_logs(object));
         for name in workload::pod_spec(object)
             .list("volumes")
             .iter()

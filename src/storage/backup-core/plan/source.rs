@@ -206,7 +206,7 @@ impl Copies {
         {
             snapshot = missed.clone();
         }
-        if !snapshot.is_complete() && !selection.extent.allows_damage {
+        if !snapshot.is_complete() && !snapshot.is_torn && !selection.extent.allows_damage {
             return Err(PlanError::Incomplete(snapshot.short_id().to_owned()));
         }
         Ok(Source::Snapshot(snapshot, selection.extent.clone()))
@@ -360,11 +360,14 @@ impl Copies {
         let failed = snapshots
             .next_back()
             .filter(|last| !last.is_complete() && chosen_snapshot != Some(*last));
-        let failed = failed.map(|last| format!(
-            "the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {} --partial",
-            last.short_id(),
-            host = Title::of_key(&host)
-        ));
+        let failed = failed.map(|last| {
+            let (host, id) = (Title::of_key(&host), last.short_id());
+            if last.is_torn {
+                format!("the last snapshot of {host} may hold a damaged database, and is skipped; to use it anyway, add --snapshot {id}")
+            } else {
+                format!("the last snapshot of {host} is incomplete, and is skipped; for what it has: --snapshot {id} --partial")
+            }
+        });
         by_volume
             .values()
             .map(|copy| {
@@ -450,6 +453,29 @@ mod tests {
                 "{named}"
             );
         }
+    }
+
+    #[test]
+    fn a_torn_database_is_offered_and_restored_only_by_name() {
+        let claim = ObjectKey::new("home", "db");
+        let torn = Snapshot {
+            id: "cc".into(),
+            host: claim_name(&claim),
+            consistency: Incomplete,
+            is_torn: true,
+            ..Snapshot::default()
+        };
+        let copies = Copies {
+            snapshots: vec![torn],
+            ..Copies::default()
+        };
+        assert!(copies.choose(&claim, &Selection::default()).is_err());
+        assert!(copies.alternatives(&claim, None)[0].ends_with("add --snapshot cc"));
+        let named = Selection {
+            id: Some("cc".into()),
+            ..Selection::default()
+        };
+        assert!(copies.choose(&claim, &named).is_ok());
     }
 
     #[test]

@@ -8,11 +8,14 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 
 /// Each level holds a file descriptor and a stack frame.
 pub(super) const MAX_DEPTH: usize = 512;
+/// Longer than a step of the clock that timestamps files.
+pub(crate) const CLOCK_TICK: Duration = Duration::from_millis(50);
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// A file of any type, pinned but not opened: opening a device or a pipe has effects.
@@ -23,7 +26,10 @@ pub(crate) struct Entry {
 
 impl Entry {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let handle = File::from(rustix::fs::open(path, HANDLE, Mode::empty())?);
+        Self::of_file(rustix::fs::open(path, HANDLE, Mode::empty())?.into())
+    }
+
+    pub(super) fn of_file(handle: File) -> io::Result<Self> {
         Ok(Self {
             metadata: handle.metadata()?,
             handle,
@@ -85,6 +91,15 @@ pub(super) fn stamp(metadata: &Metadata) -> u64 {
     );
     (metadata.ino(), metadata.len(), times).hash(&mut hasher);
     hasher.finish()
+}
+
+/// The time after which another change to this file gets another timestamp. Some file systems keep only seconds.
+pub(crate) fn timestamp_step(file: &Metadata) -> Duration {
+    if file.ctime_nsec() % 10_000_000 == 0 {
+        super::SETTLE_TIME
+    } else {
+        CLOCK_TICK
+    }
 }
 
 /// How likely a file is to change during the upload.

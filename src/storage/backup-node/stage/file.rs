@@ -30,24 +30,25 @@ impl Default for Copier {
 
 impl Copier {
     /// Writes only the chunks that differ: reading is faster than writing, and spares flash storage. `step` gets each chunk's
-    /// size, and may stop the copy.
+    /// size, and may stop the copy. The bytes before `from` are known to be equal.
     pub(super) fn update<E: From<io::Error>>(
         &mut self,
         source: &File,
         target: &File,
+        from: u64,
         mut step: impl FnMut(u64) -> Result<(), E>,
     ) -> Result<(), E> {
         let length = source.metadata()?.len();
         let existing = target.metadata()?.len().min(length);
         target.set_len(length)?;
         let [wanted, present] = &mut self.buffers;
-        let mut offset = 0;
+        let mut offset = from.min(existing);
         while offset < length {
             let data = next_data(source, offset, length)?;
             if offset < data.start.min(existing) && punch_hole(target, offset..data.start).is_err()
             {
                 target.set_len(0)?;
-                return self.update(source, target, step);
+                return self.update(source, target, 0, step);
             }
             offset = data.start;
             while offset < data.end {

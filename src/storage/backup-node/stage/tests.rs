@@ -255,3 +255,98 @@ fn one_new_file_does_not_have_its_many_neighbours_copied() {
         assert_eq!(Vec::from_iter(stage.planned.keys()), expected);
     }
 }
+
+/// Runs statements in a connection that ends with them, and returns its output.
+fn sqlite(database: &Path, statements: &str) -> String {
+    let mut command = std::process::Command::new("sqlite3");
+    let output = command.arg(database).arg(statements).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn a_locked_database_takes_commits_and_its_copy_is_whole_without_a_pause() {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::process::{Command, Stdio};
+
+    let mut fixture = Fixture::new();
+    let database = fixture.source.join("db");
+    let insert = "insert into t values(randomblob(2000000));";
+    sqlite(
+        &database,
+        &format!("create table t(x); {insert} pragma journal_mode=wal"),
+    );
+    let mut app = Command::new("sqlite3");
+    app.arg(&database)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
+    let mut app = app.spawn().unwrap();
+    writeln!(app.stdin.as_ref().unwrap(), "{insert} select 1;").unwrap();
+    BufReader::new(app.stdout.take().unwrap())
+        .read_line(&mut String::new())
+        .unwrap();
+
+    let stage = &mut fixture.stage;
+    stage.databases =
+        Databases::lock(&stage.source, &stage.excludes, &|_| true, &Reserve::none()).unwrap();
+    assert_eq!(stage.databases.unlocked().count(), 0);
+    let before = fs::read(&database).unwrap();
+    fixture.sync(&[], None).unwrap();
+
+    // Neither a checkpoint nor the last connection's end reaches the file, and new connections work.
+    app.wait().unwrap();
+    let checkpoint = sqlite(
+        &database,
+        &format!("{insert} pragma wal_checkpoint(truncate)"),
+    );
+    assert!(checkpoint.starts_with("1|"), "{checkpoint}");
+    assert!(fs::read(&database).unwrap() == before);
+    fixture.sync(&[], None).unwrap();
+    assert_eq!(fixture.stage.torn_database(&|_| true).unwrap(), None);
+    let check = "select count(*) from t; pragma integrity_check";
+    assert_eq!(sqlite(&fixture.target.join("db"), check), "3\nok\n");
+
+    fixture.stage.databases.locks = checkpoint::CheckpointLocks::default();
+    assert!(fixture.stage.torn_database(&|_| true).unwrap().is_some());
+    assert_eq!(
+        sqlite(&database, "pragma wal_checkpoint(truncate)"),
+        "0|0|0\n"
+    );
+}
+
+#[test]
+fn a_pinned_database_stays_as_it_was_while_other_files_go_on() {
+    let mut fixture = Fixture::new();
+    let names = ["a/pg/PG_VERSION", "a/pg/table", "a/log"];
+    let write = |source: &Path, text| names.map(|name| fs::write(source.join(name), text).unwrap());
+    let read = |target: &Path| names.map(|name| fs::read_to_string(target.join(name)).unwrap());
+    fs::create_dir_all(fixture.source.join("a/pg")).unwrap();
+    write(&fixture.source, "1");
+    let stage = &mut fixture.stage;
+    stage.databases =
+        Databases::lock(&stage.source, &stage.excludes, &|_| true, &Reserve::none()).unwrap();
+    fixture.sync(&[], None).unwrap();
+    let torn = fixture.stage.torn_database(&|_| true).unwrap().unwrap();
+    assert_eq!((torn.program, torn.path), ("PostgreSQL", "a/pg".into()));
+    assert_eq!(fixture.stage.torn_database(&|_| false).unwrap(), None);
+
+    write(&fixture.source, "2");
+    let pass = Pass {
+        mapped: &HashSet::new(),
+        deadline: None,
+        reserve: &Reserve::none(),
+        control: &Control::default(),
+    };
+    fixture.stage.sync_databases(&pass).unwrap();
+    fixture.stage.pin_databases();
+    assert_eq!(read(&fixture.target), ["2", "2", "1"]);
+
+    write(&fixture.source, "3");
+    fs::remove_file(fixture.source.join(names[1])).unwrap();
+    fixture.sync(&[], None).unwrap();
+    assert_eq!(read(&fixture.target), ["2", "2", "3"]);
+    assert_eq!(fixture.stage.torn_database(&|_| true).unwrap(), None);
+
+    fs::remove_dir_all(fixture.source.join("a")).unwrap();
+    assert!(matches!(fixture.sync(&[], None), Err(Error::Changed)));
+}

@@ -6,6 +6,7 @@
 mod behind;
 pub mod coordinator;
 mod file_access;
+mod file_backups;
 mod jobs;
 pub mod metrics;
 mod project_files;
@@ -242,7 +243,7 @@ impl Controller {
             );
             seen.frequencies.insert(volume.name.clone(), frequency);
         }
-        for message in jobs::failures(&config) {
+        for message in jobs::failures(&config).chain(file_backups::failures(&config)) {
             self.warnings.raise(&config.0, "BackupFailed", message);
         }
         for message in config.expiry_warnings() {
@@ -258,6 +259,7 @@ impl Controller {
             let records = RecordLocation::list(&api.client, None).await?;
             plans = self.files.plans(&seen, &config, &records);
         }
+        plans.extend(file_backups::results(&seen, &config));
         plans.extend(self.planner.results(&seen));
         plans.extend(self.planner.recoveries(&seen, &mut queues));
         let followed = self.execute(api, plans).await;
@@ -276,6 +278,8 @@ impl Controller {
 
         let (due, next) = self.planner.due_volumes(&seen, &mut queues);
         api.again_after(next);
+        let plans = file_backups::plans(api, &seen, &config, &self.planner.calendar, &due).await;
+        marked = marked.and(self.execute(api, plans).await);
         if !due.is_empty() {
             let pods = pods_beside(&api.client, &due).await?;
             let mut beside: Vec<&Volume> = seen.backed_up().collect();
@@ -348,16 +352,16 @@ impl Controller {
                 .await?;
             }
         }
-        let at = at.map_or_else(|| LATEST.to_owned(), |at| at.to_string());
+        let mark = at.map_or_else(|| LATEST.to_owned(), |at| at.to_string());
         for volume in Volume::list(client).await? {
             annotate(
                 client,
                 &volume.name,
-                json!({keys::RECOVER: at, keys::HOLD: null}),
+                json!({keys::RECOVER: mark, keys::HOLD: null}),
             )
             .await?;
         }
-        project_files::begin(client).await?;
+        project_files::begin(client, at).await?;
         let policy = Config::load(client).await?.settings();
         setup::activate(client, &access, policy).await?;
         // The recovery clears each volume's last success, so its backup would count as overdue since the first setup.

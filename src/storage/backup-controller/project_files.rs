@@ -20,8 +20,6 @@ use serde_json::{Value, json};
 use crate::tasks::{Observed, RECHECK, plan, wait};
 use crate::timeouts::{ending, max_age};
 
-#[path = "file_backups.rs"]
-mod check;
 const KEY_PREFIX: &str = "restore.";
 /// The time that the owner has named for the restore, if any.
 const TIME_KEY: &str = "restore-files-at";
@@ -29,9 +27,8 @@ const UNTRIED: &str = "untried";
 const AWAITS_VOLUMES: &str = "awaits-volumes";
 const FAILED_PREFIX: &str = "failed: ";
 
-/// Marks all records as yet to be written.
-pub(super) async fn begin(client: &Client) -> Result<(), Error> {
-    let at: Option<Timestamp> = None;
+/// Marks all records as yet to be written, with the files of that time or else the newest.
+pub(super) async fn begin(client: &Client, at: Option<Timestamp>) -> Result<(), Error> {
     let records = RecordLocation::list(client, None).await?;
     if records.is_empty() {
         return Ok(());

@@ -296,7 +296,7 @@ async fn a_projects_files_come_before_its_volumes_and_again_after_them() {
         }),
         ..Outcome::default()
     };
-    project_files::begin(&client).await.unwrap();
+    project_files::begin(&client, None).await.unwrap();
     create_volume(&client, "data", json!({keys::RECOVER: LATEST})).await;
     sleep(Duration::from_secs(1)).await;
     assert_eq!(is_for_files(&server), [true, false]);

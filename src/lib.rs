@@ -39,7 +39,6 @@
 //! | `base/reasons` | 0 | the texts in conditions, events and errors that `sampan why`, the installer or another component reads, defined once for writer and reader; pure |
 //! | `base/message` | 0 | the values in a message to the owner: a command and its one renderer, a claim's title, text that others can set |
 //! | `base/lock` | 0 | locks between our processes that another account cannot hold; whose a process or an abstract socket is |
-//! | `base/no-histogram` | 0 | takes the place of one of openraft's dependencies, which holds 25 MiB |
 //! | `base/config` | 1 | the option table and resolved settings |
 //! | `base/pki` | 1 | certificate authorities, leaf certificates, tokens, kubeconfig |
 //! | `base/netlink` | 1 | nf_tables, conntrack, links, routes: encoders and one socket |

@@ -265,7 +265,7 @@ fn command(role: Role) -> Command {
 fn parse(role: Role, words: &[impl AsRef<str>]) -> Result<ArgMatches, Refusal> {
     let parsed = command(role).try_get_matches_from(words.iter().map(AsRef::as_ref));
     parsed.map_err(|error| {
-        options::report(&error);
+        let _usage_status = options::report(&error);
         Refusal::InvalidOptions(match error.kind() {
             ErrorKind::UnknownArgument => "unknown option".to_owned(),
             _ => "invalid options".to_owned(),

@@ -120,7 +120,7 @@ pub(crate) async fn report_errors<T>(
             reported = error;
         }
         if states.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

@@ -157,13 +157,6 @@ fn notice_names_every_crate() {
     assert!(crates.len() > 100, "{} crates", crates.len());
 }
 
-/// Cargo only warns when an update of openraft makes it ignore the patch.
-#[test]
-fn the_histogram_crate_is_replaced() {
-    let is_real = |name: &&String| name.starts_with("base2histogram ");
-    assert_eq!(built_in().iter().find(is_real), None);
-}
-
 #[test]
 fn texts_of_licences_are_shipped() {
     let texts = include_str!("../../packaging/LICENSES");

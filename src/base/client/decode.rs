@@ -68,7 +68,7 @@ mod tests {
     use k8s_openapi::api;
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use sampan_api::schema::Origin;
 
     use super::*;

@@ -37,8 +37,17 @@ pub use server::{Handler, Peer, Server};
 pub use tls::{CertificateChecker, ClientTls, ServerIdentity, SharedAuthorities, Trust};
 pub use write_timeout::{WriteDeadline, with_write_timeout};
 
+/// The cryptography of all our TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but is small, and builds with a C compiler alone"
+)]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Makes `ring` the process's crypto provider; harmless if done before.
 pub fn install_crypto_provider() {
     // The only error is that a provider is already installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    drop(crypto_provider().install_default());
 }

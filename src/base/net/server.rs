@@ -313,7 +313,7 @@ mod tests {
     use http::{StatusCode, Version, header};
     use http_body_util::BodyExt as _;
     use sampan_pki::{Authority, LeafSpec};
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
     use crate::client::{ClientConfig, HttpClient, upgraded};

@@ -53,7 +53,7 @@ impl SignatureVerificationAlgorithm for EcdsaP521 {
 
 /// The algorithms of `ring`, followed by P-521.
 pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
-    let ring = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let ring = crate::crypto_provider().signature_verification_algorithms;
     let p521 = (SignatureScheme::ECDSA_NISTP521_SHA512, &P521[..1]);
     WebPkiSupportedAlgorithms {
         all: [ring.all, &P521].concat().leak(),

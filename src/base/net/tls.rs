@@ -33,7 +33,7 @@ pub enum TlsError {
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         signature_verification_algorithms: *signatures::ALGORITHMS,
-        ..crypto::ring::default_provider()
+        ..crate::crypto_provider()
     })
 }
 

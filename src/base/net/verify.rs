@@ -238,7 +238,7 @@ mod tests {
         let now = SystemTime::now();
         let authority = Authority::create("ours", now).unwrap();
         let other = Authority::create("other", now).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::crypto_provider());
         let judge =
             ServerVerifier::new(der(authority.certificate_pem()), provider.clone()).unwrap();
         let spec = LeafSpec::server("s", vec!["s.ns.svc".to_owned()], vec![]);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// Doubles from `min` to `max`, with up to 10% jitter so that clients that fail together do not retry together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,11 +4,11 @@ mod p521;
 
 use std::sync::Arc;
 
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use sampan_net::BoxError;
+use sampan_net::crypto_provider;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::compile::{Compiler, data, version};
@@ -65,7 +65,7 @@ pub(crate) fn certified_key(chain: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey
     let key = key.map_err(|_| "tls.key holds no unencrypted PEM private key")?;
     let signer = match p521::Key::parse(key.secret_der()) {
         Some(p521) => Arc::new(p521),
-        None => default_provider().key_provider.load_private_key(key)?,
+        None => crypto_provider().key_provider.load_private_key(key)?,
     };
     // Not `CertifiedKey::keys_match`, which refuses X.509 version 1.
     let (_, leaf) = X509Certificate::from_der(&chain[0])?;

@@ -3,10 +3,10 @@
 use std::sync::{Arc, OnceLock};
 
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use sampan_net::BoxError;
+use sampan_net::crypto_provider;
 use sampan_pki::authority::{Authority, LeafSpec};
 use tokio_rustls::TlsAcceptor;
 
@@ -22,7 +22,7 @@ pub(crate) fn acceptor(
     listener: Listener,
 ) -> Result<TlsAcceptor, rustls::Error> {
     let fallback = OnceLock::new();
-    let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(Resolver {

@@ -191,7 +191,7 @@ impl AsRef<[u8]> for SharedJson {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use serde_json::{Value, json};
 
     use super::*;

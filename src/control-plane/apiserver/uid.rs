@@ -1,6 +1,6 @@
 //! UIDs of objects, audit events and webhook requests.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// A random (version 4) UUID.
 pub(crate) fn new_uid() -> String {

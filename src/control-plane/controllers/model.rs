@@ -25,7 +25,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sampan_api::meta::Meta;
 use sampan_api::{Registry, Verb};
 use sampan_client::runtime::Controller;

@@ -62,11 +62,11 @@ openraft::declare_raft_types!(
 
 type Raft = openraft::Raft<Types, machine::StateMachine>;
 type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, MemberId>;
-type Entry = openraft::Entry<LeaderId, openraft::EntryPayload<wire::Proposal, MemberId, Server>>;
+type Entry = openraft::Entry<LeaderId, openraft::EntryPayload<wire::Proposal, Membership>>;
 type LogId = openraft::LogId<LeaderId>;
 type Vote = openraft::Vote<LeaderId>;
 type Membership = openraft::Membership<MemberId, Server>;
-type Position = openraft::SnapshotMeta<LeaderId, MemberId, Server>;
+type Position = openraft::SnapshotMeta<LeaderId, Membership>;
 
 /// A member's entry in the cluster membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

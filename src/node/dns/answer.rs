@@ -168,8 +168,7 @@ fn apex(query: &Query, records: &Records) -> Reply {
 
 fn version(query: &Query, records: &Records) -> Reply {
     match query.query_type {
-        RecordType::TXT => {
-            let text = TXT::new(vec![SPECIFICATION.to_owned()]);
+        RecordType::TXT if let Ok(text) = TXT::try_from(SPECIFICATION.to_owned()) => {
             Reply::answers(vec![record(&query.name, RData::TXT(text))])
         }
         _ => Reply::no_data(records),

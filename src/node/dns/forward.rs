@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use sampan_util::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -26,7 +26,7 @@ async fn resolver() -> SocketAddr {
     let address = socket.local_addr().unwrap();
     tokio::spawn(async move {
         let mut buffer = [0; 4096];
-        for number in 1.. {
+        for number in 1..=u8::MAX {
             let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
             let query = Message::from_vec(&buffer[..length]).unwrap();
             let mut reply = Message::response(query.metadata.id, OpCode::Query);

@@ -214,7 +214,8 @@ mod tests {
                 "to" => conditions.push(Condition::Destination(next().parse().unwrap())),
                 "port" => {
                     let port = next().parse().unwrap();
-                    conditions.push(Condition::Ports(vec![port..=port]));
+                    let range = port..=port;
+                    conditions.push(Condition::Ports(vec![range]));
                 }
                 "on" => conditions.push(Condition::Interface(next().to_owned())),
                 "udp" => conditions.push(Condition::Protocol(17)),

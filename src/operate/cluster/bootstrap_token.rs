@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use rand::Rng as _;
+use rand::RngExt as _;
 use sampan_client::{Client, DeleteOptions, Error, ListParams};
 use sampan_pki::JoinToken;
 

@@ -197,7 +197,8 @@ impl Inventory {
         let directories = Vec::from_iter(
             inventory
                 .volumes()
-                .filter_map(|volume| volume.is_static.then(|| volume.path.clone())),
+                .filter(|volume| volume.is_static)
+                .map(|volume| volume.path.clone()),
         );
         let directory = facts.namespace.annotation(keys::COMPOSE_DIRECTORY);
         for (path, access) in accesses {

@@ -224,9 +224,11 @@ pub(super) fn describe(volume: &Volume, stage: &Stage, common: Snapshot) -> Snap
         host: volume.claim_name(),
         volume: volume.name.clone(),
         node: volume.node.clone(),
-        static_uid: Some(volume.original_uid().to_owned())
-            .filter(|_| volume.is_static)
-            .unwrap_or_default(),
+        static_uid: if volume.is_static {
+            volume.original_uid().to_owned()
+        } else {
+            String::new()
+        },
         storage_class: spec.storage_class_name.unwrap_or_default(),
         capacity: spec
             .capacity

@@ -268,7 +268,7 @@ impl TaskRun<'_> {
             Action::FetchUpdate {
                 destination,
                 update,
-            } => self.fetch_update(destination, update).await,
+            } => self.try_update(destination, update).await,
             Action::InstallUpdate {
                 destination,
                 update,

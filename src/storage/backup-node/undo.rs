@@ -160,7 +160,7 @@ impl TaskRun<'_> {
     }
 
     /// Uses the local copy, or else the repository.
-    pub(super) async fn fetch_update(
+    pub(super) async fn try_update(
         &self,
         destination: Destination,
         id: String,

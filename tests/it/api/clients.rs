@@ -13,7 +13,7 @@ use crate::support::process::Sampan;
 /// The `kube` crate's client, as the administrator, by the kubeconfig that kubectl uses.
 pub(crate) async fn client_of(sampan: &Sampan) -> kube::Client {
     // More than one dependency brings rustls: the provider has to be named. Another test may have done it.
-    let _installed = rustls::crypto::ring::default_provider().install_default();
+    sampan_net::install_crypto_provider();
     let kubeconfig = Kubeconfig::read_from(sampan.kubeconfig()).unwrap();
     let options = KubeConfigOptions::default();
     let config = Config::from_custom_kubeconfig(kubeconfig, &options)

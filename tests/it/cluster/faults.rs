@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sampan_store::{Class, Error, SqliteOptions, SqliteStore, Store};
 
 use crate::support::{Scratch, long, seed_or};

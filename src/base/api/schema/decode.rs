@@ -500,7 +500,7 @@ fn cut(number: i64) -> i32 {
 fn illegal_byte(text: &str, error: &base64::DecodeError) -> usize {
     match error {
         base64::DecodeError::InvalidByte(offset, _)
-        | base64::DecodeError::InvalidLastSymbol(offset, _) => *offset,
+        | base64::DecodeError::InvalidLastSymbol { offset, .. } => *offset,
         // Text that just ends is reported at the start of the group that is incomplete.
         base64::DecodeError::InvalidLength(_) => text.len() / 4 * 4,
         base64::DecodeError::InvalidPadding => text.find('=').unwrap_or(text.len() / 4 * 4),

@@ -117,8 +117,8 @@ impl Reader {
             }
             "range" if self.loaded == RegisterContent::Port && number(2) == Some(0) => {
                 let port = |kind| data.nested(kind).find(1).map_or(0, be16_of);
-                self.conditions
-                    .push(Condition::Ports(vec![port(3)..=port(4)]));
+                let range = port(3)..=port(4);
+                self.conditions.push(Condition::Ports(vec![range]));
             }
             "lookup" if self.loaded == RegisterContent::Port => {
                 self.conditions.push(Condition::PortSet)

@@ -24,7 +24,7 @@ impl Pool {
         let take = |free: usize| free.checked_sub(amount);
         let taken = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         taken.ok().map(|_| Charge(Arc::clone(&self.0), amount))
     }
 }

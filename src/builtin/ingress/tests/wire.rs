@@ -1,6 +1,6 @@
 //! What passes through the proxy, byte by byte.
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 

@@ -110,7 +110,7 @@ impl Rfc2136 {
         let mut message = Message::query();
         message.metadata.op_code = OpCode::Update;
         message.add_query(Query::query(wire::name(&record.zone.id)?, RecordType::SOA));
-        let data = RData::TXT(TXT::new(vec![record.value.clone()]));
+        let data = RData::TXT(TXT::try_from(record.value.clone())?);
         let mut change = Record::from_rdata(wire::name(&record.name)?, ttl, data);
         change.dns_class = class;
         message.add_authority(change);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use rand::Rng;
+use rand::RngExt;
 use sampan_api::Status;
 use sampan_api::meta::{self, at, get, items, items_mut, text};
 use sampan_api::text::member;

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::net::IpAddr;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// Attempts to guess a free number before searching for one.
 const GUESSES: usize = 8;

@@ -172,8 +172,8 @@ async fn call(
     place: &ResolvedResource,
     verb: Verb,
 ) -> Result<Response<Body>, Status> {
-    let upgrade = Some(&mut request)
-        .filter(|_| verb == Verb::Watch)
+    let upgrade = (verb == Verb::Watch)
+        .then_some(&mut request)
         .and_then(Upgrade::of);
     let (parts, body) = request.into_parts();
     let headers = &parts.headers;

@@ -632,7 +632,7 @@ impl Cache {
         let left: usize = buckets.iter().map(|one| one.trim(max_bytes, now)).sum();
         // At worst, concurrent events are counted twice.
         let replace = |bytes: usize| Some(bytes.saturating_sub(counted) + left);
-        let _ = (self.history_bytes).fetch_update(Ordering::Relaxed, Ordering::Relaxed, replace);
+        let _ = (self.history_bytes).try_update(Ordering::Relaxed, Ordering::Relaxed, replace);
     }
 
     /// Frees what no write would free: old events, old snapshots, and the buckets of deleted CRDs.

@@ -193,7 +193,7 @@ fn strict_text(errors: &[String]) -> String {
     let of_yaml = errors.iter().take_while(|error| error.starts_with("line "));
     let (lines, others) = errors.split_at(of_yaml.count());
     let yaml = format!("yaml: unmarshal errors:\n  {}", lines.join("\n  "));
-    let yaml = Some(yaml).filter(|_| !lines.is_empty());
+    let yaml = (!lines.is_empty()).then_some(yaml);
     let all: Vec<&str> = yaml.iter().chain(others).map(String::as_str).collect();
     all.join(", ")
 }

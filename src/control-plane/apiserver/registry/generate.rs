@@ -1,6 +1,6 @@
 //! Server-generated names and timestamps.
 
-use rand::Rng;
+use rand::RngExt;
 
 /// The characters of generated names: no vowels and no look-alikes.
 const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";

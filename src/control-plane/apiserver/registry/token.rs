@@ -79,7 +79,7 @@ impl Token {
 
 fn illegal(text: &str, error: &DecodeError) -> String {
     let at = match error {
-        DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => *at,
+        DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol { offset: at, .. } => *at,
         _ => text.len() - text.len() % 4,
     };
     format!("illegal base64 data at input byte {at}")

@@ -238,11 +238,12 @@ impl Node {
         if (self.has_leader() && !ballot.is_transfer) || !self.is_eligible(last) {
             return Ok(self.own_ballot(false));
         }
+        let own = self.raft.with_raft_state(|state| *state.vote_ref()).await;
         let request = VoteRequest {
             vote: ballot.vote.into(),
             last_log_id: last,
             // Skips openraft's lease, which is as long as `VOTE_TIMEOUT`.
-            leadership_transfer: true,
+            leadership_transfer_from: Some(own.map_err(|_| Error::Unavailable)?),
         };
         let response = self.raft.vote(request).await;
         let response = response.map_err(|_| Error::Unavailable)?;

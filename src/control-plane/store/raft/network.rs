@@ -9,7 +9,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
@@ -298,7 +298,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let node = self.node()?;
         if node.is_muted() {
             let error = CallError::NotSent("no quorum responds".to_owned());
@@ -317,15 +317,20 @@ impl RaftNetworkV2<Types> for Link {
         let (response, stamp): (wire::Appended, _) =
             response.await.map_err(|error| Unreachable::new(&error))?;
         Ok(match (response.higher_vote, response.conflict) {
-            (Some(vote), _) => AppendEntriesResponse::HigherVote(vote.into()),
+            (Some(vote), _) => Err(AppendError::HigherVote(vote.into())),
             (None, true) => {
                 self.check_conflict(&node, request.prev_log_id, stamp)
                     .await?;
-                AppendEntriesResponse::Conflict
+                let log_id = request.prev_log_id.ok_or_else(|| {
+                    Unreachable::new(&CallError::Failed(
+                        "it reports a conflict with the start of the log".to_owned(),
+                    ))
+                })?;
+                Err(AppendError::Conflict { log_id, hint: None })
             }
             (None, false) => {
                 self.mark(&node, request.vote, last, request.leader_commit);
-                AppendEntriesResponse::Success
+                Ok(last)
             }
         })
     }
@@ -338,7 +343,7 @@ impl RaftNetworkV2<Types> for Link {
         let ballot = wire::Ballot {
             vote: request.vote.into(),
             last: request.last_log_id.map(Into::into),
-            is_transfer: request.leadership_transfer,
+            is_transfer: request.leadership_transfer_from.is_some(),
             granted: false,
         };
         let ballot: wire::Ballot = self.call(Request::Vote(ballot), VOTE_TIMEOUT).await?;

@@ -1,7 +1,7 @@
 //! Handlers for requests from other members.
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest};
 use parking_lot::Mutex;
 
 use super::node::Node;
@@ -136,7 +136,7 @@ impl Node {
                 if known.is_some_and(|(leader, known)| leader == vote && known >= last)
                     && self.log.vote() == Some(vote.into())
                 {
-                    return Ok(AppendEntriesResponse::Success);
+                    return Ok(Ok(last));
                 }
             }
             std::future::pending().await
@@ -148,7 +148,7 @@ impl Node {
         };
         let mut response = wire::Appended::default();
         match result.map_err(stopped)? {
-            AppendEntriesResponse::Success => {
+            Ok(_) => {
                 let mut known = self.acknowledged.0.lock();
                 if known.is_none_or(|(leader, known)| {
                     (leader.leader_id, known) < (vote.leader_id, last)
@@ -158,10 +158,8 @@ impl Node {
                 drop(known);
                 self.heard_from_leader();
             }
-            AppendEntriesResponse::Conflict => response.conflict = true,
-            AppendEntriesResponse::HigherVote(vote) => response.higher_vote = Some(vote.into()),
-            // Only a network that splits requests produces this.
-            AppendEntriesResponse::PartialSuccess(_) => return Err(Error::Unknown),
+            Err(AppendError::Conflict { .. }) => response.conflict = true,
+            Err(AppendError::HigherVote(vote)) => response.higher_vote = Some(vote.into()),
         }
         Ok(response)
     }

@@ -55,11 +55,11 @@ fn append(source: &Path, target: &Path) -> io::Result<()> {
     let mut target = options.open(target)?;
 
     // A power cut may have left half a line.
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if let Some(offset) = target.metadata()?.len().checked_sub(1) {
         target.read_exact_at(&mut last, offset)?;
     }
-    if last != [b'\n'] {
+    if last != *b"\n" {
         target.write_all(b"\n")?;
     }
     io::copy(&mut source, &mut target)?;

@@ -62,7 +62,7 @@ impl DurableLayers {
 
     pub(super) async fn keep_flushing(&self) -> Infallible {
         if self.has_repair_failed.load(Ordering::Relaxed) {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
 
         let mut flushed = None;

@@ -185,7 +185,7 @@ impl RuntimeSelector {
             // Neither can fail: `self` holds the sender, and a trial is due only if crun is installed.
             let due = due.map(|state| (state.generation, state.crun.clone()));
             let Ok((generation, Some(crun))) = due else {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             };
             self.state.send_modify(|state| {
                 state.trial_started.get_or_insert_with(Instant::now);

@@ -114,7 +114,7 @@ impl Agent {
                     urls.remove(&url);
                     self.links.send_if_modified(|links| links.remove(&url).is_some());
                 }
-                else => return std::future::pending().await,
+                else => std::future::pending::<!>().await,
             }
         }
     }
@@ -274,7 +274,7 @@ impl Agent {
         monitor: Option<SilenceMonitor>,
     ) -> Infallible {
         let Some(mut monitor) = monitor else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         };
         loop {
             let state = match monitor.check().await >= SILENT_AFTER {

@@ -112,7 +112,9 @@ impl<'a> Context<'a> {
             Path::new("stdin")
         } else {
             let relative = path.strip_prefix(&self.options.working_dir).ok();
-            relative.filter(|relative| *relative != "").unwrap_or(path)
+            relative
+                .filter(|relative| !relative.is_empty())
+                .unwrap_or(path)
         };
         let text = self.read_text(path).map_err(|error| Diagnostic {
             location: named_at.cloned(),

@@ -100,9 +100,12 @@ fn separate_comments(text: &str) -> String {
     for (event, span) in parser(&trial).map_while(Result::ok) {
         let is_closed = matches!(
             event,
-            Event::SequenceEnd
-                | Event::MappingEnd
-                | Event::Scalar(_, ScalarStyle::SingleQuoted | ScalarStyle::DoubleQuoted, ..)
+            Event::SequenceEnd { .. }
+                | Event::MappingEnd { .. }
+                | Event::Scalar {
+                    style: ScalarStyle::SingleQuoted { .. } | ScalarStyle::DoubleQuoted { .. },
+                    ..
+                }
         );
         if is_closed && !span.is_empty() {
             value_ends.extend(span.end.byte_offset());
@@ -133,7 +136,9 @@ impl<'a> TreeReader<'a, '_> {
             })?;
             self.location.line = span.start.line();
             match event {
-                Event::SequenceEnd | Event::MappingEnd | Event::StreamEnd => break,
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } | Event::StreamEnd { .. } => {
+                    break;
+                }
                 event if event.is_node() => return Ok(Some(event)),
                 _ => {}
             }
@@ -148,13 +153,15 @@ impl<'a> TreeReader<'a, '_> {
         let mut node = Node::new(Value::Null, self.location.clone());
         let tag = event.tag().map(Tag::suffix);
         node.value = match &event {
-            Event::Alias(anchor) => return self.alias(*anchor, depth),
+            Event::Alias { anchor_id, .. } => return self.alias(*anchor_id, depth),
             _ if tag == Some("binary") => return Err(self.error("!!binary is not supported")),
-            Event::Scalar(text, ScalarStyle::Plain, ..) if tag != Some("str") => {
-                scalar::resolve(text)
-            }
-            Event::Scalar(text, ..) => text.as_ref().into(),
-            Event::SequenceStart(..) => self.list(depth + 1)?,
+            Event::Scalar {
+                value: text,
+                style: ScalarStyle::Plain { .. },
+                ..
+            } if tag != Some("str") => scalar::resolve(text),
+            Event::Scalar { value: text, .. } => text.as_ref().into(),
+            Event::SequenceStart { .. } => self.list(depth + 1)?,
             _ => self.mapping(depth + 1)?,
         };
         match tag {

@@ -40,9 +40,11 @@ impl Origin {
             Source::Snapshot(snapshot, _) => Self {
                 claim: snapshot.host.clone(),
                 node: snapshot.node.clone(),
-                storage_class: Some(snapshot.storage_class.clone())
-                    .filter(|_| snapshot.static_uid.is_empty())
-                    .unwrap_or_default(),
+                storage_class: if snapshot.static_uid.is_empty() {
+                    snapshot.storage_class.clone()
+                } else {
+                    String::new()
+                },
                 capacity: snapshot.capacity.clone(),
                 is_retained: false,
             },

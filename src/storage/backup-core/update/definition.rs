@@ -339,7 +339,7 @@ fn set_fields(container: &mut Value, earlier: &Map<String, Value>) {
 fn variables(container: &Map<String, Value>, secrets: &SecretData) -> BTreeMap<String, Value> {
     let sources = items(container, "envFrom");
     let sources = sources.filter_map(|source| secrets.get(source.text("secretRef.name")));
-    let mut all = BTreeMap::from_iter(sources.cloned().flatten());
+    let mut all = BTreeMap::from_iter(sources.flat_map(Clone::clone));
     for variable in items(container, "env") {
         let reference = variable.at("valueFrom.secretKeyRef");
         let data = secrets.get(reference.text("name"));

@@ -3,7 +3,7 @@
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::fs::XattrFlags;
 use sampan_data_dir::Scratch;
 

@@ -7,7 +7,7 @@ mod cluster;
 mod kernel;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sampan_types::replicated::Decision;
 
 use super::arbiter::{Move, has_quorum_without};

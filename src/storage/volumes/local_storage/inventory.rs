@@ -106,7 +106,7 @@ async fn report(node: &OwnNode, survey: Survey, trash: Trash) -> anyhow::Result<
     let before = node.get().await.map(|node| Inventory::of(&node));
     let inventory = for_report(found, before.unwrap_or_default());
     let text = serde_json::to_string(&inventory)?;
-    let text = Some(text.as_str()).filter(|_| inventory != Inventory::default());
+    let text = (inventory != Inventory::default()).then_some(text.as_str());
     Ok(node.annotate(keys::UNUSED_VOLUMES, text).await?)
 }
 

@@ -1,7 +1,7 @@
 //! Bad requests by the thousand, and some that are heavy.
 
 use http::Method;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use sampan_api::{ResourceDef, protobuf, schema};
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! Valid objects made wrong by machine. Pure.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use serde_json::{Map, Value, json};
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::checks::{self, poll};
 use super::setup::{AGENT, House, K3S_SERVER, KUBECTL, copy_executable};

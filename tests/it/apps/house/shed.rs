@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::checks::{containing, poll};
 use super::setup::{House, KUBECTL};

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sampan_client::Error;
 use serde_json::{Value, json};
 use tokio::sync::{RwLock, watch};

@@ -1,6 +1,6 @@
 //! What a disk holds after power was lost at some moment. Pure.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::vfs::{Kind, Op};

@@ -70,7 +70,7 @@ async fn create(world: &World, machine: usize, name: &str) -> Option<Outcome> {
 }
 
 async fn write_forever(world: Arc<World>, machine: usize) {
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         create(&world, machine, &format!("{machine}-{number}")).await;
         // Updates and deletions, which snapshots and compaction have to get right.
         if let Some(boot) = world.boot(machine).filter(|_| number % 2 == 0) {

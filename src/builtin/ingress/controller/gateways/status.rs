@@ -156,7 +156,7 @@ fn listener(
     let conditions = [
         Some(unless("Accepted", listener.refusal.as_ref())),
         Some(unless("Programmed", idle)),
-        Some(unless("ResolvedRefs", listener.unresolved.as_ref())).filter(|_| !is_loading),
+        (!is_loading).then(|| unless("ResolvedRefs", listener.unresolved.as_ref())),
         Some(("Conflicted", conflict.is_some(), conflict.or(Some(&none)))),
     ];
     let kinds = listener

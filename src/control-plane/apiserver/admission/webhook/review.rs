@@ -148,7 +148,7 @@ impl AdmissionReviewRequest {
 /// The offset of a base64 decoding error.
 fn place(error: &DecodeError) -> usize {
     match error {
-        DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => *at,
+        DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol { offset: at, .. } => *at,
         DecodeError::InvalidLength(length) => *length,
         DecodeError::InvalidPadding => 0,
     }

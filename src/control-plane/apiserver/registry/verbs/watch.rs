@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use rand::Rng;
+use rand::RngExt;
 use sampan_api::field::{ErrorList, Path};
 use sampan_api::resource::api_version;
 use sampan_api::{Reason, Status};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::Scratch;
 use crate::raft::log_file::LogFile;
@@ -439,7 +439,8 @@ fn salvage_and_loss_files_open_and_a_damaged_one_still_reports_a_loss() {
     fs::write(crashed.path(pending), loss).unwrap();
 
     let salvage = Salvage::load(&options).unwrap();
-    assert_eq!((salvage.gaps(1), salvage.end), (vec![3..=3], 4));
+    let gap = 3..=3;
+    assert_eq!((salvage.gaps(1), salvage.end), (vec![gap], 4));
     assert!(!salvage.is_end_unknown && find(&salvage.remains, b"/key-0").is_some());
     let loss = crashed.losses().remove(0);
     assert!(loss.summary.ends_with("0 applied, 1 not applied"));

@@ -124,7 +124,7 @@ impl RenewalTask {
         obstacle: &Mutex<String>,
     ) -> Infallible {
         let Some(previous) = previous else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         };
         let has_expired = || Timestamp::now() >= previous.not_after;
         sleep(EXPIRED_WAIT).await;

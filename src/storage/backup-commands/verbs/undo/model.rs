@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sampan_types::app::App;
 use sampan_types::keys;
 use sampan_volumes_backup_core::overlap::Overlap;

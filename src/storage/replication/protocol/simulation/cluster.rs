@@ -1,7 +1,7 @@
 //! Runs the real planners against the model of the kernel, over a network that delays and reorders.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sampan_types::replicated::Decision;
 
 use super::Removed;

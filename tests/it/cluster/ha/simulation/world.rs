@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use sampan_store::raft::{
     self, CallError, DiskIo, MemberId, RaftOptions, RaftStore, Server, Timing, Transport,
 };

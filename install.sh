@@ -194,7 +194,7 @@ build_sampan() {
     if ! has cargo; then
         binary=$(installed_executable)
         [ -x "$binary" ] || binary=${SAMPAN_BIN_DIR:-/usr/local/bin}/sampan
-        [ -x "$binary" ] || fail "building needs Rust 1.95 or newer (https://rustup.rs); or set SAMPAN_BINARY"
+        [ -x "$binary" ] || fail "building needs Rust 1.100 or newer (https://rustup.rs); or set SAMPAN_BINARY"
         say "Rust is not installed: using $binary as it is"
         return
     fi
@@ -205,8 +205,8 @@ build_sampan() {
 
 # Builds the clone and sets $binary. With $is_cross, it is a static executable for $arch.
 build() {
-    cargo --version | awk '{ split($2, v, "."); exit !(v[1] > 1 || v[2] >= 95) }' ||
-        fail "building needs Rust 1.95 or newer, not $(cargo --version): run \`rustup update\`, or set SAMPAN_BINARY"
+    cargo --version | awk '{ split($2, v, "."); exit !(v[1] > 1 || v[2] >= 100) }' ||
+        fail "building needs Rust 1.100 or newer, not $(cargo --version): run \`rustup update\`, or set SAMPAN_BINARY"
     has cc || install_compiler || fail "building needs a C compiler"
     [ "$is_cross" = 0 ] || "$here/packaging/cross" --check "$arch" || exit 1
     if [ "$quick" = 1 ]; then build_quick; else build_optimised; fi

@@ -252,7 +252,7 @@ get_executable() {
     binary=${SAMPAN_BINARY:-}
     if [ -z "$binary" ]; then
         has cargo || PATH=${HOME:-}/.cargo/bin:$PATH
-        has cargo || fail "building needs Rust 1.95 or newer on this machine (https://rustup.rs); or set SAMPAN_BINARY"
+        has cargo || fail "building needs Rust 1.100 or newer on this machine (https://rustup.rs); or set SAMPAN_BINARY"
         native_build_suits || is_cross=1
         build
     fi

@@ -23,8 +23,7 @@ jobs:
       ARCH: ${{ matrix.arch }}
       TARGET: ${{ matrix.target }}
       QEMU: ${{ matrix.qemu }}
-      # The first whose standard library compiles for armv7 with 64-bit time.
-      RUSTUP_TOOLCHAIN: 1.96.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v4
         with:

@@ -8,5 +8,5 @@ runs:
       run: |
         apt-get update
         apt-get install -y ca-certificates curl git python3
-        curl -fsSL https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain 1.95.0 --component clippy,rustfmt
+        curl -fsSL https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain 1.100.1 --component clippy,rustfmt
         echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"

@@ -1,7 +1,6 @@
 """Turns the name of a function into a linker's pattern that also fits other builds and architectures."""
 import re
 
-LEGACY_HASH = re.compile(r"17h[0-9a-f]{16}E.*")
 # A v0 name has a hash before each crate's name, and refers to its own earlier parts by their offsets. Hashes vary in length.
 # A match inside an identifier does no harm: it only makes the pattern fit more.
 V0_CRATE_HASH = re.compile(r"Cs[0-9A-Za-z]{8,11}_")
@@ -12,6 +11,6 @@ SUFFIX = re.compile(r"\..*")
 
 def pattern_for(name: str) -> str:
     if not name.startswith("_R"):
-        return LEGACY_HASH.sub("17h*", name)
+        return name
     without_hashes = V0_CRATE_HASH.sub("*", SUFFIX.sub("", name))
     return re.sub(r"\*+", "*", V0_BACK_REFERENCE.sub("*", without_hashes) + "*")

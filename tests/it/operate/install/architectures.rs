@@ -61,7 +61,7 @@ fn a_machine_gets_the_executable_that_suits_its_containerd() {
 #[test]
 fn armv6_is_refused_before_any_build() {
     let machine = Machine::new("armv6");
-    machine.fake("cargo", "echo cargo 1.95.0");
+    machine.fake("cargo", "echo cargo 1.100.0");
     for (cpu, reason) in [
         ("armv6l", "needs ARMv7"),
         ("armv5tel", "needs ARMv7"),
@@ -99,7 +99,7 @@ fn a_release_names_every_missing_tool_before_it_builds() {
     let told = fails(release.env("HOME", "/absent"));
     for remedy in [
         "rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl\n",
-        "armv7 needs Rust 1.96",
+        "needs Rust 1.100",
         "rustup component add rust-src",
         "pipx install cargo-zigbuild",
     ] {

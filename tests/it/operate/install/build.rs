@@ -17,7 +17,7 @@ lto = "fat"
 codegen-units = 1
 [workspace]
 "#;
-/// The lists of hot functions name `hot`, and not `cold`.
+/// The list of hot functions names `hot`, and not `cold`.
 const MAIN: &str = r#"
 struct Marker;
 #[inline(never)]
@@ -26,8 +26,7 @@ fn hot<T>(_: T) { println!("ran: {:?}", std::env::args().nth(1)); }
 fn cold() { eprintln!("{}", std::process::id()); }
 fn main() { hot(Marker); cold(); }
 "#;
-/// The names of `hot` in some other build, with other hashes and offsets.
-const LEGACY_NAME: &str = "_ZN6sampan3hot17h0123456789abcdefE";
+/// The name of `hot` in some other build, with other hashes and offsets.
 const V0_NAME: &str = "_RINvCs012345678_6sampan3hotNtB0_6MarkerEB0_.42";
 
 fn tiny_clone(directory: &Path) {
@@ -35,11 +34,10 @@ fn tiny_clone(directory: &Path) {
         directory,
         &format!(
             "mkdir src packaging && cp {ROOT}/install.sh . && cd packaging
-             cp {ROOT}/packaging/linker-script {ROOT}/packaging/hot-functions*.txt .
+             cp {ROOT}/packaging/linker-script {ROOT}/packaging/hot-functions.txt .
              export PYTHONPATH={ROOT}/tests/bench/node
              pattern() {{ python3 -B -c 'import symbols, sys; print(symbols.pattern_for(sys.argv[1]))' $1; }}
-             pattern {LEGACY_NAME} >>hot-functions.txt
-             pattern {V0_NAME} >>hot-functions-v0.txt"
+             pattern {V0_NAME} >>hot-functions.txt"
         ),
     );
     std::fs::write(directory.join("Cargo.toml"), MANIFEST).unwrap();
@@ -75,7 +73,6 @@ fn functions_are_ordered_where_the_linker_can() {
 
     for (flags, expected_section) in [
         ("", ".text.hot"),
-        ("-C symbol-mangling-version=v0", ".text.hot"),
         ("-C link-arg=-fuse-ld=bfd", ".text.hot"),
         ("-C linker=cc-without-scripts", ".text"),
     ] {

@@ -68,7 +68,7 @@ impl Home {
 
         laptop.fake(
             "cargo",
-            r#"[ "$1" = build ] || exec printf 'cargo 1.95.0\nhost: %s-unknown-linux-gnu\n' "$(uname -m)"
+            r#"[ "$1" = build ] || exec printf 'cargo 1.100.0\nhost: %s-unknown-linux-gnu\n' "$(uname -m)"
             mkdir -p "$CARGO_TARGET_DIR/debug" && ln -sf "$BUILT" "$CARGO_TARGET_DIR/debug/sampan""#,
         );
         Self {
@@ -219,7 +219,7 @@ fn a_board_is_checked_before_the_build() {
     laptop.shell("mkdir -p /run/rust/lib/rustlib/src/rust/library");
     laptop.fake(
         "rustc",
-        r#"[ "$1" = -V ] && echo rustc 1.96.0 || echo /run/rust"#,
+        r#"[ "$1" = -V ] && echo rustc 1.100.0 || echo /run/rust"#,
     );
     laptop.fake("zig", "");
     laptop.fake(

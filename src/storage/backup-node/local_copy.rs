@@ -26,6 +26,7 @@ use crate::capture;
 use crate::freezer::{Frozen, PodCgroup, Writers};
 use crate::single_file::{self, FileKey};
 use crate::stage::entry::{Activity, unless_gone};
+use crate::stage::source::Source;
 use crate::stage::{self, Pass, Stage};
 use crate::static_volume::excludes::Excludes;
 
@@ -242,7 +243,8 @@ impl CopyRun {
         let mut stages = Vec::from_iter(all.iter_mut().flatten().map(|(_, stage)| stage));
         let settled = self.settle(&mut stages, &pass);
         let finish = |planned: anyhow::Result<(LocalCopy, Stage)>| {
-            let (mut copy, _) = planned?;
+            let (mut copy, stage) = planned?;
+            copy.snapshot.has_logs = stage.has_logs();
             copy.snapshot.consistency = *settled
                 .as_ref()
                 .map_err(|error| anyhow::anyhow!("{error}"))?;
@@ -299,7 +301,8 @@ impl CopyRun {
         let id = crate::fetch::checked(&update.id)?;
         let directory = work.join(format!("update-{id}-{}", volume.name));
         let target = single_file::path_in(&directory, volume);
-        let stage = Stage::plan(&original, &target, &excludes, activity)?;
+        let files = Source::of(volume, &original, &agent_dir);
+        let stage = Stage::plan(files, &target, &excludes, activity)?;
         let common = Snapshot {
             time: update.time,
             run: id.to_owned(),

@@ -69,17 +69,6 @@ impl Session {
         }
     }
 
-    /// Names the single files that are only a part of their database. It must run on the project's node.
-    pub(super) fn warn_of_sqlite_logs(&self, project: &Project, plan: &Plan, facts: &Facts) {
-        for path in own_files(project, facts) {
-            let is_mounted = plan.claims.iter().any(|claim| claim.file() == Some(path));
-            if is_mounted && matches!(single_file::has_sqlite_log(path), Ok(true)) {
-                let title = file_title(&project.directory, path);
-                self.warn(&format!("{title} {}", single_file::LACKS_LOG));
-            }
-        }
-    }
-
     /// Lets the project's node encrypt the snapshots of the plan's single files.
     pub(super) async fn provide_file_key(&self, plan: &Plan, survey: &Survey) -> Result<()> {
         let has_files = plan.claims.iter().any(|claim| claim.file().is_some());

@@ -119,7 +119,6 @@ impl Session {
         }
 
         if survey.is_at_home() {
-            self.warn_of_sqlite_logs(project, &plan, &facts);
             for warning in hidden_files::warnings(&plan) {
                 self.warn(&warning);
             }

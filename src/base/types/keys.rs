@@ -16,6 +16,8 @@ pub const HEALTH_GATE: &str = "sampan.io/health-gate";
 /// On our Helm CRDs. Those without it belong to a Helm controller that the user has installed, and so do their objects.
 pub const HELM_CONTROLLER: &str = "sampan.io/helm-controller";
 pub const HELM_FINALIZER: &str = "sampan.io/helm-uninstall";
+/// With `true` on a Node, its taints close its load balancer ports, as in k3s. `sampan migrate` sets it.
+pub const ENFORCE_LOAD_BALANCER_TAINTS: &str = "sampan.io/enforce-load-balancer-taints";
 pub const KUBERNETES_MINOR: &str = "sampan.io/kubernetes-minor";
 /// With the value `true` on the Secret of the targets, so that only a user who may choose them can turn it on.
 pub const LOG_LINES: &str = "sampan.io/log-lines";
@@ -209,6 +211,8 @@ pub const START_ON_NEWER_DATA: &str = "sampan.io/start-on-newer-data";
 pub const STORAGE_SCHEMA_REVISION: &str = "storage.sampan.io/schema-revision";
 /// On a StorageClass or a PersistentVolume: `false` deletes the data at once.
 pub const TRASH: &str = "sampan.io/trash";
+/// On a workload: the ID of the update that an undo has taken back. An unchanged manifest or HelmChart then leaves it alone.
+pub const UNDONE_UPDATE: &str = "sampan.io/undone-update";
 /// On a Node: its [`Inventory`](crate::inventory::Inventory).
 pub const UNUSED_VOLUMES: &str = "sampan.io/unused-volumes";
 /// On each PersistentVolume that gets these snapshots: the max pause of its Pods. So a node needs no access to the policy.

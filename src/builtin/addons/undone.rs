@@ -6,10 +6,9 @@ use sampan_api::Target;
 use sampan_api::json::Json as _;
 use sampan_api::registry::KindLocation;
 use sampan_client::{Client, Error, ListParams, Patch, optional, unless_gone};
+use sampan_types::keys;
 use serde_json::{Value, json};
 
-/// On a workload: the ID of the update that an undo has taken back.
-const UNDONE: &str = "sampan.io/undone-update";
 /// The reason of the event, and of a HelmChart's condition.
 pub(crate) const REASON: &str = "UpdateUndone";
 const KINDS: [&str; 6] = [
@@ -30,7 +29,7 @@ pub(crate) fn is_workload(group: &str, kind: &str) -> bool {
 pub(crate) async fn find(client: &Client, target: &Target) -> Result<Option<Value>, Error> {
     let found = optional(client.get_raw(target).await)?;
     let found = found.map(|bytes| decode(&bytes)).transpose()?;
-    Ok(found.filter(|object| object.annotation(UNDONE).is_some()))
+    Ok(found.filter(|object| object.annotation(keys::UNDONE_UPDATE).is_some()))
 }
 
 /// The workloads of a Helm release that an undo has taken back.
@@ -46,7 +45,7 @@ pub(crate) async fn of_release(
         for item in &list.items {
             let object = decode(item)?;
             // A ReplicaSet has the annotations of its Deployment.
-            if object.annotation(UNDONE).is_some()
+            if object.annotation(keys::UNDONE_UPDATE).is_some()
                 && object.annotation("meta.helm.sh/release-name") == Some(release)
                 && object.controller().is_none()
             {
@@ -59,7 +58,7 @@ pub(crate) async fn of_release(
 
 /// Lets the workload's source be applied again.
 pub(crate) async fn forget(client: &Client, target: &Target) -> Result<(), Error> {
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {UNDONE: null}}}));
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {keys::UNDONE_UPDATE: null}}}));
     unless_gone(client.patch_raw(target, &patch).await)
 }
 

@@ -5,13 +5,12 @@
 
 use k8s_openapi::api::core::v1::{Node, Service, Taint, Toleration};
 use sampan_client::nodes;
+use sampan_types::keys;
 
 use super::EXCLUDE_LABEL;
 
 /// The Service annotation from which k3s takes further tolerations for its load balancer Pods.
 const TOLERATIONS: &str = "svccontroller.k3s.cattle.io/tolerations";
-/// With `true` on a Node, its taints close its load balancer ports. `sampan migrate` sets it.
-const ENFORCE_TAINTS: &str = "sampan.io/enforce-load-balancer-taints";
 const CONTROL_PLANE_TAINTS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/master",
@@ -31,7 +30,7 @@ pub(super) fn tainted_node(service: &Service, node: &Node) -> Option<(&'static s
 }
 
 pub(super) fn is_closed_by_taint(service: &Service, node: &Node) -> bool {
-    nodes::annotation(&node.metadata, ENFORCE_TAINTS) == Some("true")
+    nodes::annotation(&node.metadata, keys::ENFORCE_LOAD_BALANCER_TAINTS) == Some("true")
         && untolerated_taint(service, node).is_some()
 }
 

@@ -1,11 +1,10 @@
 //! Keeps load balancers off the tainted nodes on which k3s has not opened them.
 
 use sampan_api::meta;
+use sampan_types::keys;
 
 use super::{Object, items, text};
 
-/// With `true` on a Node, its taints close its load balancer ports, as in k3s.
-const ENFORCE_TAINTS: &str = "sampan.io/enforce-load-balancer-taints";
 /// On the DaemonSets and Pods of k3s's load balancer.
 const SERVICE_LABEL: &str = "svccontroller.k3s.cattle.io/svcname";
 
@@ -26,7 +25,15 @@ pub(super) fn enforce(kept: &mut [Object], replaced: &[Object]) {
             load_balancers > 0 && pods.iter().filter(is_here).count() >= load_balancers;
         node.edit(|tree| {
             if !serves_all && !items(tree, &["spec", "taints"]).is_empty() {
-                meta::set(tree, &["metadata", "annotations", ENFORCE_TAINTS], "true");
+                meta::set(
+                    tree,
+                    &[
+                        "metadata",
+                        "annotations",
+                        keys::ENFORCE_LOAD_BALANCER_TAINTS,
+                    ],
+                    "true",
+                );
             }
         });
     }

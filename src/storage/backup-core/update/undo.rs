@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use sampan_message::{Command, Title, command};
 use sampan_types::app::{App, workload_of};
+use sampan_types::keys;
 use sampan_types::keys::BACKUP_BEFORE_UPDATES;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,8 +18,6 @@ use super::workload::{self, Images};
 /// If the steps of one update are further apart, as on the replicas of a StatefulSet, the owner has to name the copy. So no undo
 /// goes back for weeks by default. This is all that dates decide.
 const MAX_UNNAMED_SPAN: SignedDuration = SignedDuration::from_hours(24);
-/// On a workload: the ID of the update that an undo has taken back.
-const UNDONE: &str = "sampan.io/undone-update";
 const UNRECORDED: &str = "its node has recorded none";
 
 /// Whose update is undone, within a namespace.
@@ -376,7 +375,8 @@ impl UndoPlan {
     /// Annotates a workload for the manifests directory and for HelmCharts, which then do not apply the update again.
     pub fn mark_undone(&self, object: &mut Value) {
         if !workload::is_of_project(object) && self.reverts_workload(&workload_of(object)) {
-            object["metadata"]["annotations"][UNDONE] = format!("{:.8}", self.id()).into();
+            object["metadata"]["annotations"][keys::UNDONE_UPDATE] =
+                format!("{:.8}", self.id()).into();
         }
     }
 }

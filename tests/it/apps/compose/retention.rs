@@ -22,14 +22,17 @@ const ROWS: &str = "sampan compose exec -T db sql 'select count(*) from notes'";
 fn a_service_keeps_its_files_and_its_log_until_docker_would_remove_them() {
     let (switch, _) = netns::lan(0);
     let nas = &Scratch::new("nas");
-    write_image(nas.path(), "web", &[], |root| {
+    let add = |root: &Path| {
         image::add_program(root, Path::new("/usr/bin/sqlite3"));
         add_script(root, "bin/count-starts", COUNT_STARTS);
         add_script(root, "bin/sql", SQL);
         std::fs::create_dir_all(root.join("srv/app")).unwrap();
         chown(root.join("srv/app"), Some(WWW), Some(WWW)).unwrap();
         symlink("srv/app", root.join("app")).unwrap();
-    });
+    };
+    for name in ["web", "next"] {
+        write_image(nas.path(), name, &[], add);
+    }
     let mut machine = boot("keep", &switch, 1, nas);
     install(&machine, nas, "server");
     create_project(&machine);
@@ -55,6 +58,7 @@ fn a_service_keeps_its_files_and_its_log_until_docker_would_remove_them() {
 
     up_recreates_only_what_changed(&machine);
     down_leaves_only_the_databases_log(&machine);
+    a_restore_and_an_undo_bring_back_the_databases_log(&machine, nas);
     a_service_that_fills_the_disk_is_stopped_and_named(&machine);
 }
 
@@ -68,7 +72,7 @@ fn create_project(machine: &PoweredMachine) {
         service
     };
     let file = json!({"services": {
-        "db": service(json!({"volumes": ["./notes.db:/app/notes.db"], "environment": {"MODE": "${MODE:-a}"}})),
+        "db": service(json!({"image": "sampan.test/${DB:-web}:1", "volumes": ["./notes.db:/app/notes.db"], "environment": {"MODE": "${MODE:-a}"}})),
         "web": service(json!({"scale": "${WEBS:-2}"})),
     }});
     std::fs::create_dir_all(machine.path(PROJECT)).unwrap();
@@ -149,6 +153,32 @@ fn down_leaves_only_the_databases_log(machine: &PoweredMachine) {
     assert_eq!(run(machine, ROWS).trim(), "4");
     let owner = run(machine, "sampan compose exec -T db stat -c %U /srv/app");
     assert_eq!(owner.trim(), "www");
+}
+
+fn a_restore_and_an_undo_bring_back_the_databases_log(machine: &PoweredMachine, nas: &Scratch) {
+    let nas = nas.path().display();
+    let insert = "sampan compose exec -T db sql 'insert into notes values (0)'";
+    run(
+        machine,
+        &format!(
+            "echo secret >{nas}/password; sampan backup setup {nas}/repository --password-file={nas}/password
+            sampan app backup wiki; {insert}; sampan app restore wiki --yes"
+        ),
+    );
+    let wait_for_rows = |count: &str| {
+        let rows = eventually("the database answers", || try_run(machine, ROWS));
+        assert_eq!(rows.trim(), count);
+    };
+    wait_for_rows("4");
+
+    run(
+        machine,
+        &format!(
+            "{insert}; sampan image import {nas}/next.tar
+            DB=next WEBS=1 sampan compose up --no-docker-check; {insert}; sampan app undo wiki --yes"
+        ),
+    );
+    wait_for_rows("5");
 }
 
 fn a_service_that_fills_the_disk_is_stopped_and_named(machine: &PoweredMachine) {

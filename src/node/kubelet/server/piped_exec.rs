@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::net::unix::pipe;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::HandlerResult;
 use super::channels::{self, RUNTIME_PROTOCOL};
@@ -96,7 +97,9 @@ pub(super) fn serve(
             Err(error) => return tracing::debug!(%error, "stream upgrade failed"),
         };
         let (relay_end, server_end) = tokio::io::duplex(2 * BUFFER_BYTES);
+        let disconnected = CancellationToken::new();
         let relayed = async {
+            let _at_the_end = disconnected.drop_guard_ref();
             match protocol {
                 Protocol::WebSocket(name) => {
                     channels::translate(client, relay_end, streams, name).await
@@ -107,7 +110,7 @@ pub(super) fn serve(
                 }
             }
         };
-        let served = session(server_end, &exec, streams, &directory);
+        let served = session(server_end, &exec, streams, &directory, &disconnected);
         let (relayed, served) = tokio::join!(relayed, served);
         if let Err(error) = served.and(relayed) {
             tracing::debug!(%error, "streaming session failed");
@@ -129,6 +132,7 @@ async fn session(
     exec: &Exec,
     streams: Streams,
     directory: &Path,
+    disconnected: &CancellationToken,
 ) -> io::Result<()> {
     let (mut reader, writer) = spdy_server::connect(connection);
     let names = Vec::from_iter(channels::roles(streams).map(|(_, name)| name));
@@ -140,7 +144,7 @@ async fn session(
     };
 
     let id = format!("{:032x}", rand::random::<u128>());
-    let outcome = run(exec, &id, directory, &mut client).await;
+    let outcome = run(exec, &id, directory, &mut client, disconnected).await;
     let reported = client.report(&status(&outcome)).await;
     drop(client);
 
@@ -156,6 +160,7 @@ async fn run(
     id: &str,
     directory: &Path,
     client: &mut Client,
+    disconnected: &CancellationToken,
 ) -> Result<u32, ExecError> {
     let fifos = Fifos::create(directory, id)?;
     let [stdin_path, stdout_path, stderr_path] = fifos.0.each_ref().map(PathBuf::as_path);
@@ -191,8 +196,11 @@ async fn run(
     };
     tokio::select! {
         never = input => never,
-        code = output => Ok(code?),
+        code = output => return Ok(code?),
+        () = disconnected.cancelled() => {}
     }
+    // The FIFOs are closed by now, also if the command never reads its input.
+    Ok(exec.wait(id).await?)
 }
 
 /// The paths of stdin, stdout and stderr. They are needed only until both ends are open.

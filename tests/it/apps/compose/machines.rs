@@ -149,11 +149,9 @@ fn create_project(server: &PoweredMachine, nas: &Scratch) {
     );
     assert_has(
         &summary,
-        &[
-            "./.env, ./compose.yaml, ./web.env, ./key, ./motd, ./site",
-            "wiki/large: the project's files would exceed 768 KiB",
-        ],
+        &["./.env, ./compose.yaml, ./web.env, ./key, ./motd, ./site, ./large"],
     );
+    run(server, "echo '# after the last up' >>web.env");
     assert_eq!(append(server, "1"), "1 1");
     run(
         server,
@@ -169,7 +167,7 @@ fn a_wiped_machine_gets_the_project_back<'lan>(
     switch: &'lan Namespace,
     nas: &Scratch,
 ) -> PoweredMachine<'lan> {
-    let files = run(&lost, &format!("rm large/film; {LIST_FILES}"));
+    let files = run(&lost, LIST_FILES);
     lost.power_off(Unsynced::Kept);
     let mut server = boot("pi1", switch, 1, nas);
     server.data_dir.clone_from(&lost.data_dir);
@@ -249,15 +247,10 @@ fn a_move_is_refused_before_it_stops_anything(server: &PoweredMachine, agent: &P
 
     run(
         server,
-        "head -c 1M /dev/zero >large/film; sampan compose up --no-docker-check",
+        "truncate -s 2G large/film; sampan compose up --no-docker-check",
     );
     refusal(&["backups leave out /var/lib/apps/wiki/large"]);
-    run(
-        server,
-        "rm large/film; sampan compose up --no-docker-check; echo new >site/other",
-    );
-    refusal(&["backups lack this: the changes to /var/lib/apps/wiki/site/other"]);
-    run(server, "rm site/other");
+    run(server, "rm large/film; sampan compose up --no-docker-check");
 
     agent.shell("echo '/dev/sdb /var/lib/apps ext4 nofail' >/etc/fstab");
     refusal(&["/var/lib/apps is listed in /etc/fstab, but is not mounted"]);
@@ -281,6 +274,7 @@ fn a_move_is_refused_before_it_stops_anything(server: &PoweredMachine, agent: &P
 
 fn the_project_moves_with_its_data_and_files(server: &PoweredMachine, agent: &PoweredMachine) {
     assert_eq!(append(server, "3"), "123 123");
+    run(server, "echo after the last up >large/other");
     let files = run(server, LIST_FILES);
     let said = run(
         server,

@@ -240,7 +240,8 @@ fn printed_commands_repeat_the_start(host: &Host) {
     );
     assert_has(&vanished, &["prod.yaml has vanished"]);
 
-    let record = "$(kubectl get secret -n kube-system -o name | grep 'journal\\.')";
+    let record =
+        "$(kubectl get secret -n kube-system -o name -l compose.sampan.io/files-of=journal)";
     let damage =
         format!(r#"kubectl patch -n kube-system {record} -p '{{"data": {{"index.json": ""}}}}'"#);
     assert_has(

@@ -16,12 +16,10 @@ pub fn write(archive: &Path, names: &[&str]) {
 
 /// Copies a program, or a library that one loads, into an image with the libraries that it needs.
 pub fn add_program(root: &Path, program: &Path) {
-    for file in libraries(program)
-        .iter()
-        .map(PathBuf::as_path)
-        .chain([program])
-    {
-        let inside = root.join(file.strip_prefix("/").unwrap());
+    let libraries = libraries(program);
+    let placed = libraries.iter().map(|file| (&**file, loader_path(file)));
+    for (file, path) in placed.chain([(program, program.to_owned())]) {
+        let inside = root.join(path.strip_prefix("/").unwrap());
         if !inside.exists() {
             std::fs::create_dir_all(inside.parent().unwrap()).unwrap();
             std::fs::copy(file, inside).unwrap();
@@ -232,13 +230,24 @@ fn fill_root(root: &Path) {
         .flat_map(|program| libraries(program))
         .collect::<BTreeSet<_>>()
     {
-        let inside = root.join(library.strip_prefix("/").unwrap());
+        let inside = root.join(loader_path(&library).strip_prefix("/").unwrap());
         std::fs::create_dir_all(inside.parent().unwrap()).unwrap();
         std::fs::copy(&library, inside).unwrap();
     }
     std::fs::write(root.join("etc/passwd"), "root:x:0:0:root:/:/bin/sh\n").unwrap();
     std::fs::write(root.join("etc/group"), "root:x:0:\n").unwrap();
     std::fs::write(root.join("etc/nsswitch.conf"), "hosts: files dns\n").unwrap();
+}
+
+/// Where an image's loader finds a library. It has no cache of the machine's further directories.
+fn loader_path(library: &Path) -> PathBuf {
+    let is_standard = ["/lib", "/lib64", "/usr/lib", "/usr/lib64"]
+        .iter()
+        .any(|directory| library.starts_with(directory));
+    if is_standard {
+        return library.to_owned();
+    }
+    Path::new("/usr/lib").join(library.file_name().unwrap())
 }
 
 /// What `ldd` names: the shared libraries and the loader.

@@ -8,7 +8,7 @@ mod authorities;
 mod former_addresses;
 pub(crate) mod membership;
 mod offline;
-mod offline_store;
+pub(crate) mod offline_store;
 
 use std::net::IpAddr;
 use std::path::PathBuf;

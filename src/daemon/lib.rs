@@ -33,6 +33,7 @@ mod inotify_limits;
 mod lease_timing;
 mod logging;
 mod lost_records;
+mod migrations;
 mod node;
 mod node_claim;
 mod notify;
@@ -221,6 +222,7 @@ where
             init::share_mounts();
         }
         sampan_uninstall::clean_up_previous_locations(&data_dir)?;
+        migrations::node::run(&settings.agent_dir());
         if let Err(error) = inotify_limits::raise(&settings) {
             tracing::warn!("cannot raise the inotify limits: {error:#}");
         }

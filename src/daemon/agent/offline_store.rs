@@ -240,9 +240,6 @@ impl OfflineStore {
 
     /// Writes changes until shutdown, and once more then.
     pub(super) async fn run(self: Arc<Self>, shutdown: Shutdown) {
-        let store = Arc::clone(&self);
-        let _reduced = task::spawn_blocking(move || store.reduce_stored_settings()).await;
-
         let mut is_last = false;
         while !is_last {
             tokio::select! {
@@ -276,24 +273,6 @@ impl OfflineStore {
     fn save(&self, query: &Query, changes: &Changes) {
         if let Err(error) = write(&self.root.join(&query.0), changes) {
             tracing::warn!(%query, %error, "failed to update the offline cache");
-        }
-    }
-
-    /// Rewrites the settings that an earlier release stored whole. No server is needed, and the ingress may be disabled.
-    fn reduce_stored_settings(&self) {
-        let queries = entries(&self.root).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot list the offline cache");
-            Vec::new()
-        });
-        for query in queries.iter().filter(|query| reducer(query).is_some()) {
-            let directory = self.root.join(query);
-            let rewritten = objects(&directory).and_then(|stored| match stored {
-                Some(stored) => write_files(&directory, &Changes::whole(query, &stored)),
-                None => Ok(()),
-            });
-            if let Err(error) = rewritten {
-                tracing::warn!(%query, %error, "failed to remove unused settings from the offline cache");
-            }
         }
     }
 
@@ -390,6 +369,24 @@ impl OfflineStore {
         }
         Ok(())
     }
+}
+
+/// Reduces the ingress's settings that are stored whole. A query that fails does not keep the others from being reduced.
+pub(crate) fn reduce_stored_settings(agent_dir: &Path) -> anyhow::Result<()> {
+    let root = agent_dir.join(DIRECTORY);
+    let mut result = Ok(());
+    for query in entries(&root)?
+        .iter()
+        .filter(|query| reducer(query).is_some())
+    {
+        let directory = root.join(query);
+        let rewritten = objects(&directory).and_then(|stored| match stored {
+            Some(stored) => write_files(&directory, &Changes::whole(query, &stored)),
+            None => Ok(()),
+        });
+        result = result.and(rewritten);
+    }
+    Ok(result?)
 }
 
 /// The objects of a query, or `None` if it was never cached. Files torn by a power cut are skipped, unless the list
@@ -516,9 +513,11 @@ mod tests {
         fs::remove_dir_all(root).unwrap();
     }
 
-    #[tokio::test]
-    async fn credentials_in_the_settings_of_the_ingress_leave_the_disk() {
-        let root = std::env::temp_dir().join(format!("sampan-offline-{}", rand::random::<u64>()));
+    #[test]
+    fn credentials_in_the_settings_of_the_ingress_leave_the_disk() {
+        let agent_dir =
+            std::env::temp_dir().join(format!("sampan-offline-{}", rand::random::<u64>()));
+        let root = agent_dir.join(DIRECTORY);
         let values =
             "{env: [{name: TOKEN, value: hunter2}], ports: {web: {redirectTo: websecure}}}";
         let chart = json!({"metadata": {"name": "traefik"}, "spec": {"valuesContent": values}});
@@ -541,13 +540,14 @@ mod tests {
             // As version 0.4.0 left it.
             fs::create_dir_all(root.join(&query.0)).unwrap();
             fs::write(&file, &object).unwrap();
-            let store = OfflineStore::new(root.clone());
-            let stop = Shutdown::new();
-            stop.trigger();
-            Arc::clone(&store).run(stop).await;
+            crate::migrations::node::run(&agent_dir);
             check();
+            let migrated = fs::metadata(&file).unwrap().ino();
+            crate::migrations::node::run(&agent_dir);
+            assert_eq!(fs::metadata(&file).unwrap().ino(), migrated);
 
             // As a server of that version sends it.
+            let store = OfflineStore::new(root.clone());
             store.replace(&query, std::slice::from_ref(&object));
             store.flush();
             check();
@@ -555,7 +555,7 @@ mod tests {
             store.flush();
             check();
         }
-        fs::remove_dir_all(root).unwrap();
+        fs::remove_dir_all(agent_dir).unwrap();
     }
 
     #[tokio::test]

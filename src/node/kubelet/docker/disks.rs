@@ -174,6 +174,7 @@ fn is_shared(path: &Path, table: &[MountInfo]) -> bool {
 /// Returns a warning for each disk below a resolved directory that covers files. Without root, it finds none.
 ///
 /// Up to 0.6.0, a `subPath` showed no disks, so what a service wrote to one landed beneath its mount point.
+// Expires in 0.10: with its event and `tree::hides_files`, since no later release leaves such files.
 pub fn hidden_files(directory: &Path, table: &[MountInfo]) -> Vec<String> {
     let mut points = Vec::from_iter(mounts_below(directory, table));
     points.sort();

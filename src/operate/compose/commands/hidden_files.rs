@@ -1,5 +1,7 @@
 //! Names the files that lie beneath the mount point of a disk, where no service sees them any more.
 
+// Expires in 0.10: only 0.6 and older let services write there.
+
 use std::collections::BTreeSet;
 
 use sampan_api::json::Json as _;

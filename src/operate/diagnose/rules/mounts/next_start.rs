@@ -3,6 +3,8 @@
 //! Releases before 0.8.0 accepted an empty variable in a `subPathExpr`, and ignored some volumes' option `ro`.
 //! Release 0.7.0 ran Pods on crun, which creates mount points where runc cannot.
 
+// Expires in 0.10: only a container that 0.7 or older has started can be affected.
+
 use std::path::Path;
 
 use serde_json::Value;

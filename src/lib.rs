@@ -110,6 +110,7 @@
 //! | a kind | – | its row in `src/base/api/registry/builtin.rs`, its fields as a paragraph of `src/base/api/data/types.txt`, its texts for `kubectl explain` by its name in `src/control-plane/apiserver/build.rs`; tests ask for a sample in `tests/it/data/objects.json` |
 //! | what a kind does differently | see the next table | |
 //! | a subresource or virtual resource with behaviour of its own | `src/control-plane/apiserver/subresources/<name>.rs` | the lists in `src/control-plane/apiserver/subresources.rs` |
+//! | a conversion of stored data | a function that can be repeated, and a test on a release's data | `MIGRATIONS` in `src/daemon/migrations/server.rs` or `node.rs` |
 //! | a component or an option that a trial restore needs | – | `IN_TRIAL` in `src/daemon/components.rs`; `settings_of_trial` in `src/operate/backup/trial.rs` |
 //! | a controller | `src/control-plane/controllers/<name>.rs` | `CONTROLLERS` in `src/control-plane/controllers/lib.rs`; its permissions, a block of `src/control-plane/apiserver/auth/bootstrap/policy.txt` |
 //! | a label or an annotation | – | `src/base/types/keys.rs` |

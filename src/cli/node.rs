@@ -13,8 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use k8s_openapi::api::core::v1::Node;
-use sampan_client::node_trust::{NodeTrust, is_unbound, token_digest};
+use sampan_client::node_trust::{NodeTrust, token_digest};
 use sampan_client::{Client, HttpsTransport};
 use sampan_cluster::ha::members::MemberView;
 use sampan_cluster::revoke::{self, Exposure, Target};
@@ -57,7 +56,7 @@ pub(crate) fn cli() -> Command {
             Arg::new(NAME).required(true).help("The node's name"),
             flag(FORCE, "Revoke a name that the cluster has no record of, such as a Node deleted long ago, or one that is revoked already"),
             flag(KEEP_SERVER_TOKEN, "Keep the server token valid if it differs from the agents' token; use only if the machine never had it"),
-            flag(END_SHARED, "Also revoke the certificates that old nodes share; those nodes stop until they are upgraded"),
+            flag(END_SHARED, "Accepted, and the default").hide(true),
         ]);
     Command::new("node")
         .about("List or reboot machines, or lock a lost one out")
@@ -106,12 +105,9 @@ async fn revoke(
     matches: &ArgMatches,
 ) -> anyhow::Result<()> {
     let client = Client::new(Arc::new(transport.clone()));
-    let exposure = match Exposure::fetch(transport, name).await {
-        Err(error) if error.is_not_found() => {
-            anyhow::bail!("the running server is too old to revoke nodes; restart or upgrade it")
-        }
-        fetched => fetched.context("nothing was revoked")?,
-    };
+    let exposure = Exposure::fetch(transport, name)
+        .await
+        .context("nothing was revoked")?;
     let (target, members) = tokio::join!(
         Target::observe(&client, name),
         crate::member::list(transport)
@@ -132,21 +128,16 @@ async fn revoke(
 
     let unfinished = || format!("{name} is not fully revoked; run the command again");
     let report = settings.server_dir().join(format!("revoked-{name}.txt"));
-    let end_shared = matches.get_flag(END_SHARED);
     // Tokens that were made since cannot be on the machine.
     let is_repeated = target.is_done() && !matches.get_flag(FORCE);
-    let trust = if is_repeated {
+    if is_repeated {
         say(format_args!(
             "{name} is revoked already. What it could read is in {} on the server that revoked it. Newer join \
              tokens stay valid: if it has joined again since, run this with --{FORCE}",
             report.display()
         ));
         // It may have joined again and been deleted since.
-        let trust = NodeTrust::update(&client, |trust| {
-            target.revoke_in(trust, SystemTime::now());
-            trust.shared_identities_ended |= end_shared;
-        });
-        trust.await?
+        NodeTrust::update(&client, |trust| target.revoke_in(trust, SystemTime::now())).await?;
     } else {
         // The tokens go first: one that is used after the record is written would join at the new generation.
         let deleted = revoke::delete_tokens(&client)
@@ -155,7 +146,6 @@ async fn revoke(
         let trust = NodeTrust::update(&client, |trust| {
             target.revoke_in(trust, SystemTime::now());
             trust.tokens.extend(exposure.tokens(with_server_token));
-            trust.shared_identities_ended |= end_shared;
         });
         let trust = trust.await.with_context(unfinished)?;
         say(format_args!(
@@ -179,13 +169,12 @@ async fn revoke(
         }
         let pods = target.remove(&client).await.with_context(unfinished)?;
         say(format_args!("\ndeleted the Node and its Pods ({pods})"));
-        trust
-    };
+    }
 
     let others = members
         .iter()
         .filter(|one| one.name != name && !one.witness);
-    let (tokens, mut gaps) = query_servers(settings, others, name, with_server_token).await?;
+    let tokens = query_servers(settings, others, name, with_server_token).await?;
     if !is_repeated {
         let all_tokens = NodeTrust::update(&client, |trust| trust.tokens.extend(tokens.clone()));
         all_tokens.await.with_context(unfinished)?;
@@ -202,17 +191,6 @@ async fn revoke(
             say("Before all that, shut it out of etcd: its client certificate there can change every object.".to_owned());
         }
     }
-    if !trust.shared_identities_ended && target.node.as_ref().is_none_or(is_unbound) {
-        gaps.push(format!(
-            "it may hold shared identities, which stay valid for the older nodes {}. Upgrade those, or run this again with --{END_SHARED}",
-            target.unbound_others.join(", ")
-        ));
-    }
-    ensure!(
-        gaps.is_empty(),
-        "{name} is not fully locked out: {}",
-        gaps.join("; ")
-    );
     Ok(())
 }
 
@@ -226,15 +204,15 @@ fn append(path: &Path, lines: &[String]) -> std::io::Result<()> {
     writeln!(file, "# {:.0}{}", jiff::Timestamp::now(), lines.join("\n"))
 }
 
-/// Returns the servers' permanent tokens, which can differ, and which servers enforce nothing. A server responds only once it
-/// has caught up, so its response also confirms the revocation.
+/// Returns the servers' permanent tokens, which can differ. A server responds only once it has caught up, so its
+/// response also confirms the revocation.
 async fn query_servers(
     settings: &Settings,
     servers: impl Iterator<Item = &MemberView>,
     node: &str,
     with_server_token: bool,
-) -> anyhow::Result<(BTreeSet<String>, Vec<String>)> {
-    let (mut tokens, mut gaps) = (BTreeSet::new(), Vec::new());
+) -> anyhow::Result<BTreeSet<String>> {
+    let mut tokens = BTreeSet::new();
     for MemberView { name, address, .. } in servers {
         let transport = ClientConfig::of(settings)?
             .at(address)
@@ -244,15 +222,12 @@ async fn query_servers(
                 tokens.extend(exposure.tokens(with_server_token));
                 say(format_args!("server {name}: confirmed"));
             }
-            Ok(Err(error)) if error.is_not_found() => gaps.push(format!(
-                "the server {name} runs an older version and still accepts it. Upgrade that server"
-            )),
             _ => say(format_args!(
                 "server {name}: no response; it applies the revocation before it serves again"
             )),
         }
     }
-    Ok((tokens, gaps))
+    Ok(tokens)
 }
 
 fn exposure_lines(target: &Target, exposure: &Exposure) -> Vec<String> {
@@ -314,26 +289,18 @@ fn server_advice(name: &str, is_member: bool) -> String {
 }
 
 /// The lines for `sampan status` on a server.
-pub(crate) async fn status(client: &Client, settings: &Settings, nodes: &[Node]) -> Vec<String> {
+pub(crate) async fn status(client: &Client, settings: &Settings) -> Vec<String> {
     let trust = match NodeTrust::read(client).await {
         Ok(trust) => trust,
         Err(error) => return vec![format!("identity: unknown: {error}")],
     };
     let token = std::fs::read_to_string(settings.server_dir().join("node-token"));
     let token = token.ok().and_then(|text| JoinToken::parse(&text).ok());
-    status_lines(&trust, nodes, token.map(|token| token.password).as_deref())
+    status_lines(&trust, token.map(|token| token.password).as_deref())
 }
 
-fn status_lines(trust: &NodeTrust, nodes: &[Node], password: Option<&str>) -> Vec<String> {
-    let older = nodes.iter().filter(|node| is_unbound(node));
-    let older = older.filter_map(|node| node.metadata.name.as_deref());
-    let mut lines = Vec::from_iter(older.map(|name| match trust.shared_identities_ended {
-        false => format!("identity: node {name} still holds a shared identity; upgrade it"),
-        true => format!("identity: node {name} runs an older version, which expects a shared identity; upgrade it"),
-    }));
-    if !trust.shared_identities_ended {
-        lines.push("identity: shared identities are accepted until no node needs them".to_owned());
-    }
+fn status_lines(trust: &NodeTrust, password: Option<&str>) -> Vec<String> {
+    let mut lines = Vec::new();
     if password.is_some_and(|password| trust.tokens.contains(&token_digest(password))) {
         lines.push(
             "identity: server/node-token is revoked; join agents with `sampan token create`"
@@ -345,32 +312,13 @@ fn status_lines(trust: &NodeTrust, nodes: &[Node], password: Option<&str>) -> Ve
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-    use sampan_types::keys;
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn status_names_older_nodes_and_a_revoked_token() {
-        let nodes = json!([
-            {"metadata": {"name": "new", "annotations": {keys::BOUND_CERTIFICATES: "true"}}},
-            {"metadata": {"name": "old"}},
-        ]);
-        let nodes: Vec<Node> = serde_json::from_value(nodes).unwrap();
+    fn status_names_a_revoked_token() {
         let mut trust = NodeTrust::default();
-        let lines = status_lines(&trust, &nodes, Some("t")).join("\n");
-        assert!(
-            lines.contains("node old still holds a shared identity"),
-            "{lines}"
-        );
-        assert!(
-            !lines.contains("node new") && !lines.contains("revoked"),
-            "{lines}"
-        );
-        trust.shared_identities_ended = true;
-        assert_eq!(status_lines(&trust, &nodes[..1], Some("t")), [""; 0]);
+        assert_eq!(status_lines(&trust, Some("t")), [""; 0]);
         trust.tokens.insert(token_digest("t"));
-        assert!(status_lines(&trust, &[], Some("t"))[0].contains("node-token is revoked"));
+        assert!(status_lines(&trust, Some("t"))[0].contains("node-token is revoked"));
     }
 }

@@ -190,7 +190,7 @@ async fn show_readiness(
         let client = sampan_client::Client::new(std::sync::Arc::new(
             client_config.transport("sampan-status")?,
         ));
-        let identities = crate::node::status(&client, settings, &nodes).await;
+        let identities = crate::node::status(&client, settings).await;
         out.say_all(identities);
         out.say_all(reboot::status(&client).await);
         let rotation = crate::certificate::unfinished_rotation(settings);

@@ -22,7 +22,8 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The built-in authorizers, which decide from cluster objects.
 pub(crate) struct BuiltinAuthorizers {
-    /// Only denies. It precedes all modes, as any of them may allow what it has to refuse.
+    /// These two only deny. They precede all modes, as any of those may allow what they have to refuse.
+    pub(crate) migrations: Arc<dyn Authorizer>,
     pub(crate) remote_nodes: Arc<dyn Authorizer>,
     pub(crate) node: Arc<dyn Authorizer>,
     pub(crate) rbac: Arc<dyn Authorizer>,
@@ -103,7 +104,11 @@ pub(crate) fn check(settings: &Settings) -> anyhow::Result<()> {
 }
 
 fn union(modes: Vec<Mode>, own: &BuiltinAuthorizers) -> anyhow::Result<Union> {
-    let mut all: Vec<Arc<dyn Authorizer>> = vec![Arc::new(Masters), Arc::clone(&own.remote_nodes)];
+    let mut all: Vec<Arc<dyn Authorizer>> = vec![
+        Arc::new(Masters),
+        Arc::clone(&own.migrations),
+        Arc::clone(&own.remote_nodes),
+    ];
     for mode in modes {
         all.push(match mode {
             Mode::Node => Arc::clone(&own.node),

@@ -26,7 +26,6 @@ mod local_storage;
 mod manifests;
 mod network;
 mod network_policy;
-mod node_trust;
 mod notifications;
 #[cfg(test)]
 mod permissions;
@@ -68,7 +67,6 @@ static COMPONENTS: &[Component] = &[
     backup::COMPONENT,
     failover::COMPONENT,
     failover::CONTROLLER,
-    node_trust::COMPONENT,
     notifications::COMPONENT,
     controllers::COMPONENT,
     scheduler::COMPONENT,

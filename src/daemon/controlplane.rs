@@ -14,7 +14,6 @@ use sampan_apiserver::allocate::{Range, ServiceReserve};
 use sampan_apiserver::audit::Auditor;
 use sampan_apiserver::auth::bootstrap_token::BootstrapTokens;
 use sampan_apiserver::auth::node::NodeAuthorizer;
-use sampan_apiserver::auth::older_agents::OlderAgents;
 use sampan_apiserver::auth::rbac::Rbac;
 use sampan_apiserver::auth::remote_nodes::RemoteNodes;
 use sampan_apiserver::auth::returning_nodes::ReturningNodes;
@@ -68,6 +67,7 @@ use crate::certificates::{self, ApiKeys, Certificates};
 use crate::components::{self, Disabled, Gate};
 use crate::datastore::{self, Datastore};
 use crate::lease_timing::LeaseTiming;
+use crate::migrations::server::Migrations;
 use crate::node::NodeIdentity;
 use crate::{
     access, audit, ca_rotation, egress, encryption, ha, identity, parts, preflight,
@@ -95,6 +95,7 @@ pub(crate) struct ControlPlane {
     aggregation: Arc<Aggregation>,
     metrics: Arc<Metrics>,
     webhooks: Arc<Webhooks>,
+    migrations: Arc<Migrations>,
     auditor: Option<Arc<Auditor>>,
     pub(crate) datastore: Datastore,
     pub(crate) tunnels: Tunnels,
@@ -189,6 +190,7 @@ impl ControlPlane {
         let (server, tasks) = (front.server.clone(), front.tasks.clone());
         let metrics = Arc::clone(&front.metrics);
         let webhooks = Arc::clone(&front.webhooks);
+        let migrations = Arc::clone(&front.migrations);
         let auditor = front.server.auditor().cloned();
         let health = front.health.clone();
         let gate = Gate {
@@ -248,6 +250,7 @@ impl ControlPlane {
             local_url: settings.local_url(),
             metrics,
             webhooks,
+            migrations,
             auditor,
             datastore,
             tunnels,
@@ -380,6 +383,7 @@ impl ControlPlane {
         sampan_apiserver::bootstrap::ensure(&self.server, &objects)
             .await
             .context("cannot create the bootstrap objects")?;
+        self.migrations.run(&self.setup_client()).await?;
         bootstrap::reconcile(&*transport, &components::policies())
             .await
             .context("cannot reconcile the default RBAC roles")?;
@@ -507,6 +511,7 @@ struct Front {
     health: Health,
     metrics: Arc<Metrics>,
     webhooks: Arc<Webhooks>,
+    migrations: Arc<Migrations>,
     authenticator: Arc<Authenticator>,
     authorizer: Arc<dyn Authorizer>,
     aggregation: Arc<Aggregation>,
@@ -523,16 +528,14 @@ impl Front {
     ) -> anyhow::Result<Self> {
         let source: Arc<dyn ObjectSource> = core.clone();
         let rbac = Rbac::follow(&*source);
-        let older_agents = Arc::new(OlderAgents {
-            source: Arc::clone(&source),
-            revocations: Arc::clone(given.revocations),
-        });
+        let migrations = Arc::new(Migrations::new(Arc::clone(&source)));
         let repository = crate::components::RepositoryAccess::follow(Arc::clone(&source));
         let remote_nodes = Arc::new(RemoteNodes(Arc::clone(&source)));
         let kubelets = NodeAuthorizer::follow(&*source, bootstrap::node_rules());
         let own = access::BuiltinAuthorizers {
+            migrations: migrations.clone(),
             remote_nodes,
-            node: Arc::new(Union(vec![repository, older_agents, kubelets])),
+            node: Arc::new(Union(vec![repository, kubelets])),
             rbac: rbac.clone(),
         };
         let authorizer = access::authorizer(settings, own, shutdown)?;
@@ -596,6 +599,7 @@ impl Front {
             health,
             metrics,
             webhooks,
+            migrations,
             authenticator,
             authorizer,
             aggregation,

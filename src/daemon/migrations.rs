@@ -11,4 +11,6 @@
 //! Add new entries at the end, and remove none: data of any release must open. Data that can turn up after the start, such as
 //! a snapshot or a volume's disk, is converted by its reader instead. So is the store's own format.
 
+mod dns_grants;
 pub(crate) mod node;
+pub(crate) mod server;

@@ -1,14 +1,13 @@
-//! Which credentials of nodes the cluster no longer accepts: the record that `sampan node revoke` and the leader write and
+//! Which credentials of nodes the cluster no longer accepts: the record that `sampan node revoke` writes and
 //! every API server follows. See `docs/decisions/0250-node-identity-and-revocation.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use k8s_openapi::api::core::v1::ConfigMap;
 use sampan_api::user::well_known::{AGENT_COMPONENT_PREFIX, KUBE_PROXY};
-use sampan_types::keys;
 use serde::{Deserialize, Serialize};
 
-use crate::{Client, Error, nodes};
+use crate::{Client, Error};
 
 pub const NAMESPACE: &str = "kube-system";
 pub const NAME: &str = "sampan-node-trust";
@@ -46,11 +45,6 @@ pub fn returning_node(user: &str) -> Option<&str> {
     user.strip_prefix(RETURNING_USER_PREFIX)
 }
 
-/// Whether the node has not reported that its certificates are bound to it, which older versions never do.
-pub fn is_unbound(node: &Node) -> bool {
-    nodes::annotation(&node.metadata, keys::BOUND_CERTIFICATES).is_none()
-}
-
 /// How [`NodeTrust::tokens`] names the password of a permanent token.
 pub fn token_digest(password: &str) -> String {
     sampan_pki::node_name::key_hash(format!("revoked:{password}").as_bytes())
@@ -59,7 +53,7 @@ pub fn token_digest(password: &str) -> String {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeTrust {
-    /// Component certificates that belong to no node are refused. Never reset.
+    // Expires in 0.10: without this, a server of 0.8 accepts component certificates that belong to no node.
     pub shared_identities_ended: bool,
     /// Grows with each revocation.
     pub generation: u64,

@@ -18,7 +18,6 @@ pub mod metrics;
 pub mod node;
 pub mod node_component;
 pub mod notes;
-pub mod older_agents;
 pub mod rbac;
 pub mod remote_nodes;
 pub mod returning_nodes;

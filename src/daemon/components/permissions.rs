@@ -9,13 +9,11 @@ use bytes::Bytes;
 use sampan_api::{Registry, UserInfo};
 use sampan_apiserver::auth::bootstrap::{self, Policy};
 use sampan_apiserver::auth::node::NodeAuthorizer;
-use sampan_apiserver::auth::older_agents::OlderAgents;
 use sampan_apiserver::auth::rbac::Rbac;
-use sampan_apiserver::auth::revocation::Revocations;
 use sampan_apiserver::auth::union::Union;
 use sampan_apiserver::auth::{ChangeHandler, ObjectChange, ObjectSource};
 use sampan_apiserver::request::{Attributes, Authorizer, Decision, ResourceAttributes};
-use sampan_client::node_trust::{self, NodeTrust, extra};
+use sampan_client::node_trust::extra;
 use sampan_types::keys;
 use serde_json::{Value, json};
 
@@ -120,7 +118,6 @@ const VERBS: &str = "get,list,watch,create,update,patch,delete,deletecollection,
 struct Cluster {
     policies: Vec<Policy>,
     node: Value,
-    trust: NodeTrust,
 }
 
 impl ObjectSource for Cluster {
@@ -129,15 +126,6 @@ impl ObjectSource for Cluster {
     }
 
     fn subscribe(&self, _: &str, resource: &str, handler: ChangeHandler) {
-        if resource == "configmaps" {
-            let record = self.trust.stored_in(Default::default());
-            handler(&ObjectChange {
-                namespace: node_trust::NAMESPACE.into(),
-                name: node_trust::NAME.into(),
-                old: None,
-                new: Some(serde_json::to_vec(&record).unwrap().into()),
-            });
-        }
         let of_resource = |policy: &&Policy| policy.kind.plural() == resource;
         for policy in self.policies.iter().filter(of_resource) {
             handler(&ObjectChange {
@@ -158,17 +146,9 @@ struct Probe {
 }
 
 impl Probe {
-    fn new(annotations: Value, more_policies: &str) -> Self {
-        Self::in_cluster(annotations, more_policies, true)
-    }
-
-    fn in_cluster(annotations: Value, more_policies: &str, is_upgraded: bool) -> Self {
-        let trust = NodeTrust {
-            shared_identities_ended: is_upgraded,
-            ..NodeTrust::default()
-        };
+    fn new(annotations: Value) -> Self {
         let mut policies = bootstrap::policies();
-        policies.extend(bootstrap::parse(&(super::policies() + more_policies)));
+        policies.extend(bootstrap::parse(&super::policies()));
         let (mut resources, mut paths) = (BTreeMap::<_, BTreeSet<String>>::new(), BTreeSet::new());
         for row in Registry::builtin().snapshot().resources() {
             let subresources = row.subresources.iter();
@@ -189,17 +169,9 @@ impl Probe {
             }
         }
         let node = json!({"metadata": {"name": "own", "annotations": annotations}});
-        let source: Arc<dyn ObjectSource> = Arc::new(Cluster {
-            policies,
-            node,
-            trust,
-        });
+        let source: Arc<dyn ObjectSource> = Arc::new(Cluster { policies, node });
         let authorizer = Union(vec![
             super::RepositoryAccess::follow(Arc::clone(&source)),
-            Arc::new(OlderAgents {
-                source: Arc::clone(&source),
-                revocations: Revocations::follow(&*source),
-            }),
             NodeAuthorizer::follow(&*source, bootstrap::node_rules()),
             Rbac::follow(&*source),
         ]);
@@ -295,7 +267,7 @@ fn current_node() -> Value {
 fn each_certificate_on_an_agent_may_do_what_the_table_says_and_nothing_else() {
     let users = BTreeSet::from_iter(super::node_users().chain([KUBELET.to_owned()]));
     assert_eq!(users, TABLE.iter().map(|row| row.0.to_owned()).collect());
-    let probe = Probe::new(current_node(), "");
+    let probe = Probe::new(current_node());
     let of_everyone = probe.allowed("somebody");
     let mut wrong = Vec::new();
     for (user, lines) in TABLE {
@@ -321,7 +293,7 @@ fn a_task_for_a_volume_opens_the_backup_repository_and_a_probe_does_not() {
             json!({"created": "2026-07-01T00:00:00Z", "isBackground": false, "action": action});
         let mut annotations = current_node();
         annotations[format!("{}1f", keys::VOLUME_TASK_PREFIX)] = task.to_string().into();
-        Probe::new(annotations, "").allowed("sampan:agent:volume-backup")
+        Probe::new(annotations).allowed("sampan:agent:volume-backup")
     };
     let arrival = json!({"checkArrival": {"volumes": [], "hostPaths": []}});
     assert_eq!(
@@ -331,27 +303,9 @@ fn a_task_for_a_volume_opens_the_backup_repository_and_a_probe_does_not() {
 }
 
 #[test]
-fn only_an_older_agent_writes_endpoint_slices_whatever_older_roles_say() {
-    let stored_by_older_server = "role kube-system old\n  create,update,patch,delete discovery.k8s.io endpointslices\n\
-         rolebinding kube-system old old user:system:kube-proxy user:sampan:agent:dns\n";
-    let current = Probe::new(current_node(), stored_by_older_server);
-    let older = Probe::new(json!({}), "");
-    let slices = "create,update endpointslices in kube-system";
-    for (user, more) in [
-        ("sampan:agent:dns", &[slices][..]),
-        ("system:kube-proxy", &[slices, "list,watch namespaces"]),
-    ] {
-        let (current, older) = (current.allowed(user), older.allowed(user));
-        assert!(current.is_subset(&older), "{user}");
-        assert_eq!(&older - &current, expand(more), "{user}");
+fn a_node_gains_nothing_by_withholding_its_reports() {
+    let (current, silent) = (Probe::new(current_node()), Probe::new(json!({})));
+    for (user, _) in TABLE {
+        assert_eq!(silent.allowed(user), current.allowed(user), "{user}");
     }
-}
-
-#[test]
-fn an_upgraded_node_writes_its_slices_while_an_older_server_may_lead() {
-    let allowed = |is_upgraded| {
-        Probe::in_cluster(current_node(), "", is_upgraded).allowed("sampan:agent:dns")
-    };
-    let slices = expand(&["create,update endpointslices in kube-system"]);
-    assert_eq!(&allowed(false) - &allowed(true), slices);
 }

@@ -443,8 +443,8 @@ impl JoiningNode {
 impl Membership {
     /// The transport of a component's user, whose certificate is requested if missing and renewed until `shutdown`.
     ///
-    /// An upgraded agent must start even if its server is down or not upgraded yet. Until the certificate is issued, the
-    /// transport therefore acts as `system:kube-proxy`, as all components of 0.1.0 did.
+    /// An agent must start even if its server is down. Until the certificate is issued, the transport therefore acts as
+    /// `system:kube-proxy`, whose certificate every agent has.
     pub async fn component(
         &self,
         user: &str,

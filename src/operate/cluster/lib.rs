@@ -15,6 +15,5 @@ pub mod release;
 pub mod renew;
 pub mod revoke;
 pub mod servers;
-pub mod shared_identities;
 pub mod token;
 pub mod tunnel;

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use k8s_openapi::api::core::v1::{Event, Node, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use sampan_client::node_trust::{NodeTrust, extra, is_unbound};
+use sampan_client::node_trust::{NodeTrust, extra};
 use sampan_client::{
     Client, DeleteOptions, Error, HttpsTransport, ListParams, Patch, nodes, unless_gone,
 };
@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::bootstrap_token;
 
-/// Followed by `/NODE`, serves the [`Exposure`] to administrators. A server without this route enforces no revocation.
+/// Followed by `/NODE`, serves the [`Exposure`] to administrators.
 pub const PATH: &str = "/sampan/v1/exposure";
 
 /// What one server knows of the secrets that a node may hold.
@@ -46,8 +46,6 @@ pub struct Target {
     pub name: String,
     pub node: Option<Node>,
     pub pods: Vec<Pod>,
-    /// The other nodes that may hold a shared identity.
-    pub unbound_others: Vec<String>,
     /// Other names for which certificates were issued, but that have no Node.
     pub names_without_node: Vec<String>,
     name_secret: Option<Secret>,
@@ -94,14 +92,10 @@ impl Target {
         let taken = names
             .iter()
             .filter_map(|secret| node_of(name_of(&secret.metadata)));
-        let unbound = others.iter().filter(|node| is_unbound(node));
         Self {
             name: name.to_owned(),
             node: own.pop(),
             pods,
-            unbound_others: unbound
-                .map(|node| name_of(&node.metadata).to_owned())
-                .collect(),
             names_without_node: taken
                 .filter(|one| !has_node(one))
                 .map(str::to_owned)
@@ -169,7 +163,7 @@ impl Target {
         trust
             .uids
             .extend(metadata.filter_map(|one| one.uid.clone()));
-        trust.shared_identities_ended |= self.unbound_others.is_empty();
+        trust.shared_identities_ended = true;
     }
 
     /// Deletes the Node, by which the other nodes drop it from the overlay, then its Pods and the claim to its name. Returns
@@ -224,14 +218,13 @@ pub async fn delete_tokens(client: &Client) -> Result<Vec<String>, Error> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use sampan_types::keys;
-    use serde_json::{Value, from_value};
+    use serde_json::from_value;
 
     use super::*;
 
-    fn target(annotations_of_other: Value, token: Option<&str>) -> Target {
+    fn target(token: Option<&str>) -> Target {
         let nodes = json!([
-            {"metadata": {"name": "a", "uid": "node-a", "annotations": annotations_of_other}},
+            {"metadata": {"name": "a", "uid": "node-a"}},
             {"metadata": {"name": "b", "uid": "node-b"}},
         ]);
         let pod = |node: &str| {
@@ -250,28 +243,26 @@ mod tests {
     }
 
     #[test]
-    fn a_revocation_covers_the_node_and_its_pods_and_spares_older_nodes() {
+    fn a_revocation_covers_the_node_and_its_pods() {
         let mut trust = NodeTrust {
             generation: 7,
             uids: ["deleted".to_owned()].into(),
             ..NodeTrust::default()
         };
-        let beside_older = target(json!({}), None);
-        beside_older.revoke_in(&mut trust, SystemTime::UNIX_EPOCH);
+        let lost = target(None);
+        lost.revoke_in(&mut trust, SystemTime::UNIX_EPOCH);
         assert_eq!((trust.generation, trust.nodes["b"]), (8, 8));
         assert_eq!(Vec::from_iter(&trust.uids), ["node-b", "pod-b"]);
-        assert!(!trust.shared_identities_ended);
-        assert_eq!(Vec::from_iter(beside_older.service_accounts()), ["n/of-b"]);
-        assert_eq!(beside_older.names_without_node, ["ghost"]);
-        target(json!({keys::BOUND_CERTIFICATES: "true"}), None)
-            .revoke_in(&mut trust, SystemTime::now());
+        assert_eq!(Vec::from_iter(lost.service_accounts()), ["n/of-b"]);
+        assert_eq!(lost.names_without_node, ["ghost"]);
+        lost.revoke_in(&mut trust, SystemTime::now());
         assert!(trust.shared_identities_ended && trust.nodes["b"] > 1_000_000);
     }
 
     #[test]
     fn only_a_recorded_agent_token_spares_the_server_token() {
         let tokens = [None, Some(extra::SERVER_TOKEN), Some(extra::AGENT_TOKEN)];
-        let held = tokens.map(|token| target(json!({}), token).may_hold_server_token());
+        let held = tokens.map(|token| target(token).may_hold_server_token());
         assert_eq!(held, [true, true, false]);
     }
 }

@@ -5,6 +5,7 @@ mod apps;
 mod compose;
 mod ha;
 mod history;
+mod migrations;
 mod node;
 mod options;
 mod projects;

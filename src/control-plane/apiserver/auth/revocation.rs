@@ -27,7 +27,7 @@ enum Credential {
         name: String,
         generation: u64,
     },
-    /// A component's certificate that belongs to no node.
+    /// A component's certificate that belongs to no node. No revocation could cover it, so it is always refused.
     Shared,
     /// A ServiceAccount token, with the UIDs of its Pod and Node.
     Workload(Vec<String>),
@@ -74,9 +74,7 @@ impl Credential {
                 let revoked = trust.nodes.get(name).filter(|at| generation < *at);
                 revoked.map(|_| "the certificate's node has been revoked")
             }
-            (Self::Shared, Some(trust)) => trust
-                .shared_identities_ended
-                .then_some("the certificate belongs to no node"),
+            (Self::Shared, Some(_)) => Some("the certificate belongs to no node"),
             (Self::Workload(uids), Some(trust)) => {
                 let is_revoked = uids.iter().any(|uid| trust.uids.contains(uid));
                 is_revoked.then_some("the token's node has been revoked")
@@ -129,7 +127,7 @@ impl Revocations {
         revocations
     }
 
-    pub(super) fn trust(&self) -> Option<Arc<NodeTrust>> {
+    fn trust(&self) -> Option<Arc<NodeTrust>> {
         self.trust.read().clone()
     }
 
@@ -236,7 +234,6 @@ mod tests {
             (dns(&[(extra::NODE, "b")]), true),
             (dns(&[(extra::NODE, "b"), rejoined]), false),
             (dns(&[(extra::NODE, "c")]), false),
-            (dns(&[(CREDENTIAL_ID, "X509SHA256=0")]), true),
             (user("system:kube-proxy", &[], &[]), false),
             (account(&[(BOUND_UIDS[0], "lost")]), true),
             (
@@ -254,7 +251,6 @@ mod tests {
             let (revocations, peer) = (Revocations::default(), peer());
             revocations.admit(&user, &peer).unwrap();
             revocations.replace(Some(NodeTrust {
-                shared_identities_ended: true,
                 generation: 5,
                 nodes: [("b".to_owned(), 5)].into(),
                 uids: ["lost".to_owned()].into(),
@@ -264,6 +260,12 @@ mod tests {
             let outcome = (is_refused, peer.disconnect.is_triggered());
             assert_eq!(outcome, (is_covered, is_covered), "{user:?}");
         }
+    }
+
+    #[test]
+    fn a_certificate_of_a_component_must_name_its_node() {
+        let shared = user("sampan:agent:dns", &[], &[(CREDENTIAL_ID, "X509SHA256=0")]);
+        assert!(Revocations::default().admit(&shared, &peer()).is_err());
     }
 
     #[test]

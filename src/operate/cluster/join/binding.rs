@@ -1,10 +1,10 @@
-//! Replaces the certificates that do not belong to this node: shared ones from an older server, and revoked ones.
+//! Replaces the certificates that do not belong to this node: those that 0.1 issued for no node, and revoked ones.
 
 use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use sampan_api::user::well_known::KUBE_PROXY;
-use sampan_client::node_trust::{extra, is_component_user};
+use sampan_client::node_trust::is_component_user;
 use sampan_client::nodes::OwnNode;
 use sampan_client::{Client, Credentials, Error, Reconcile, Reconciler};
 use sampan_pki::{CertificateInfo, NodeBinding, files};
@@ -14,9 +14,9 @@ use sampan_util::Shutdown;
 use super::{JoinError, JoiningNode, Membership, is_unauthorized};
 use crate::identity::{self, CertificateSpec, IdentityError};
 
-/// While no server responds, or only an older one. That check writes nothing.
+/// While no server responds. That check writes nothing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// After a request that was refused, or signed by an older leader.
+/// After a request that was refused.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(30);
 /// Holds the next key of a node that joins again, until its certificate is issued.
 const NEXT_KEY_DIRECTORY: &str = "rejoin";
@@ -44,12 +44,10 @@ impl Reconcile for Binder {
     async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
         let has_work = |own: &&Membership| !self.is_accepted || !own.is_bound();
         if let Some(membership) = self.membership.as_ref().filter(has_work) {
-            let replaced = match server_binds(&api.client).await {
-                Ok(true) => Ok(()),
-                Ok(false) => {
-                    api.again_after(CHECK_INTERVAL);
-                    return self.node.annotate(keys::BOUND_CERTIFICATES, None).await;
-                }
+            // Tells whether the kubelet's own certificate is accepted.
+            let review = api.client.create(&SelfSubjectReview::default()).await;
+            let replaced = match review {
+                Ok(_) => Ok(()),
                 Err(error) if is_unauthorized(&error) => membership.regain_access().await,
                 Err(_) => {
                     api.again_after(CHECK_INTERVAL);
@@ -73,12 +71,6 @@ impl Reconcile for Binder {
             .annotate(keys::BOUND_CERTIFICATES, Some("true"))
             .await
     }
-}
-
-async fn server_binds(kubelet: &Client) -> Result<bool, Error> {
-    let review = kubelet.create(&SelfSubjectReview::default()).await?;
-    let extras = review.status.and_then(|status| status.user_info?.extra);
-    Ok(extras.is_some_and(|extras| extras.contains_key(extra::NODE)))
 }
 
 impl Membership {
@@ -120,7 +112,6 @@ impl Membership {
     async fn bind_components(&self, kubelet: &Client) -> Result<(), JoinError> {
         for spec in self.unbound()? {
             let identity = identity::request(kubelet, &spec, &self.node.dir).await?;
-            let is_bound = NodeBinding::from_pem(&identity.certificate_pem).is_some();
             let transport = match &*spec.subject.common_name {
                 KUBE_PROXY => Some(self.proxy.clone()),
                 user => self.components().get(user).cloned(),
@@ -130,10 +121,6 @@ impl Membership {
                 replaced.map_err(|error| self.node.unreachable(error))?;
             }
             self.trust.retry_renewals();
-            if !is_bound {
-                // The leader is an older server.
-                break;
-            }
         }
         Ok(())
     }

@@ -162,7 +162,7 @@ fn reads_and_writes_only_what_it_needs(servers: &Servers, stolen: &Path) {
         1,
         &certificate(stolen, "dns"),
         &replace,
-        "the leader writes",
+        r#"cannot update resource "endpointslices""#,
     );
     let event = r#"{"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e"}, "source": {"host": "s0"},
         "involvedObject": {"kind": "Node", "name": "s0"}}"#;
@@ -180,8 +180,8 @@ fn reads_and_writes_only_what_it_needs(servers: &Servers, stolen: &Path) {
     );
 }
 
-/// A cluster as an older server left it: no record, a Node of an older agent, and a certificate that names no node.
-fn shared_identities_end_with_the_last_older_node(servers: &Servers, stolen: &Path) {
+/// As 0.1 issued it.
+fn a_certificate_that_names_no_node_is_refused(servers: &Servers, stolen: &Path) {
     let read = |name: &str| std::fs::read_to_string(servers.file(0, name)).unwrap();
     let authority =
         Authority::load(&read("tls/client-ca.crt"), &read("tls/client-ca.key")).unwrap();
@@ -190,40 +190,9 @@ fn shared_identities_end_with_the_last_older_node(servers: &Servers, stolen: &Pa
         .ensure_leaf(stolen, "client-shared", &spec, SystemTime::now())
         .unwrap();
     let shared = certificate(stolen, "shared");
-    let record =
-        || servers.try_kubectl(0, "-n kube-system get configmap sampan-node-trust -o yaml");
-    wait_until(
-        "they end in a new cluster",
-        true,
-        r#""sharedIdentitiesEnded":true"#,
-        record,
-    );
-    is_unauthorized(servers, 1, &shared);
-
-    apply(
-        servers,
-        "{apiVersion: v1, kind: Node, metadata: {name: old}}",
-    );
-    // The leader may see the deletion before the Node, and write the record again.
-    eventually("status names the older node", || {
-        servers.kubectl(
-            0,
-            "-n kube-system delete configmap sampan-node-trust --ignore-not-found --wait=false",
-        );
-        let status = attempt(&mut servers.sampan(0, "status")).unwrap_or_else(|text| text);
-        assert!(!status.contains("node b still holds"), "{status}");
-        status
-            .contains("node old still holds a shared identity")
-            .then_some(())
-            .ok_or(status)
-    });
-    succeeds(servers, 1, &shared, WHOAMI);
-    servers.kubectl(
-        0,
-        "annotate --overwrite node old sampan.io/bound-certificates=true",
-    );
-    wait_until("they end", true, r#""sharedIdentitiesEnded":true"#, record);
-    is_unauthorized(servers, 1, &shared);
+    for server in 0..3 {
+        is_unauthorized(servers, server, &shared);
+    }
 }
 
 fn apply(servers: &Servers, objects: &str) {
@@ -261,7 +230,7 @@ fn a_revoked_node_is_locked_out_of_every_server() {
     apply(&servers, OBJECTS);
     let stolen = steal(&servers, &agent);
     reads_and_writes_only_what_it_needs(&servers, &stolen);
-    shared_identities_end_with_the_last_older_node(&servers, &stolen);
+    a_certificate_that_names_no_node_is_refused(&servers, &stolen);
 
     let new_token = || {
         servers

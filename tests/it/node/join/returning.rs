@@ -152,10 +152,7 @@ fn an_expired_certificate_renews_only_itself_and_only_while_its_node_is_trusted(
             &unpinned,
             server.kubectl("-n kube-system delete secret unpinned.node-password.sampan"),
         ),
-        (
-            &revoked,
-            sampan(&server, "node revoke revoked --end-shared-identities"),
-        ),
+        (&revoked, sampan(&server, "node revoke revoked")),
     ] {
         assert_eq!(code(identity), "200", "{command:?}");
         run(&mut command);

@@ -1,0 +1,70 @@
+//! The servers' migrations, each on the data of a release that needs it.
+
+use super::{get, unpack};
+use crate::support::process::{ADMIN_TOKEN, ControlPlane};
+use crate::support::{attempt, eventually};
+
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+/// The objects that held the grants, each with a subject or rule of it that must stay.
+const EDITED: [(&str, &str); 3] = [
+    ("clusterrolebindings/sampan:dns", r#""sampan-dns""#),
+    (
+        "namespaces/kube-system/rolebindings/sampan:dns",
+        r#""sampan-dns""#,
+    ),
+    (
+        "namespaces/kube-system/roles/sampan:agent:dns",
+        r#""configmaps""#,
+    ),
+];
+
+fn may(plane: &ControlPlane, user: &str, action: &str) -> bool {
+    let query = format!("-n kube-system auth can-i {action} --as={user}");
+    eventually(&query, || {
+        // kubectl also fails if the answer is no.
+        let output = attempt(&mut plane.kubectl_as(ADMIN_TOKEN, &query));
+        match output {
+            Ok(_) => Ok(true),
+            Err(text) if text.split_whitespace().any(|word| word == "no") => Ok(false),
+            Err(text) => Err(text),
+        }
+    })
+}
+
+fn edited_objects(plane: &ControlPlane) -> [String; 3] {
+    eventually("the API server is ready", || get(plane, "/readyz"));
+    EDITED.map(|(path, retained)| {
+        let object = get(plane, &format!("{RBAC}/{path}")).unwrap();
+        assert!(object.contains(retained), "{object}");
+        object
+    })
+}
+
+#[test]
+fn the_nodes_of_the_first_release_lose_their_dns_grants_once() {
+    // The first has the grants of the proxy, and the second also that of DNS.
+    for archive in ["data-dir.tar.gz", "ha/single.tar.gz"] {
+        let mut plane = ControlPlane::spawn_on(&[], |data_dir| {
+            unpack(archive, data_dir);
+            Vec::new()
+        });
+        let migrated = edited_objects(&plane);
+        for user in ["system:kube-proxy", "sampan:agent:dns"] {
+            assert!(
+                may(&plane, user, "list endpointslices"),
+                "{archive}: {user}"
+            );
+            for action in [
+                "create endpointslices",
+                "delete endpointslices",
+                "list pods",
+            ] {
+                assert!(!may(&plane, user, action), "{archive}: {user} may {action}");
+            }
+        }
+
+        plane.sampan.terminate();
+        plane.start_again();
+        assert_eq!(edited_objects(&plane), migrated, "{archive}");
+    }
+}

@@ -9,6 +9,7 @@ mod keys;
 mod layers;
 mod licences;
 mod manual;
+mod older_releases;
 mod released_types;
 mod remote_install;
 mod sentences;

@@ -164,7 +164,7 @@ fn spell_out(word: &str) -> Option<String> {
     Some(word.to_owned())
 }
 
-fn pages_below(directory: &Path) -> Vec<PathBuf> {
+pub(crate) fn pages_below(directory: &Path) -> Vec<PathBuf> {
     let mut pages = Vec::new();
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

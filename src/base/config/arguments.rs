@@ -86,7 +86,7 @@ pub static CONTROLLER_MANAGER: &[ArgumentDef<Settings>] = &[
         name: "terminated-pod-gc-threshold",
         value: "COUNT",
         default: None,
-        meaning: "Max finished Pods, besides those that a Job has not counted and each workload's last failed one; 0 is no limit (default: 200 in clusters created with 0.5.0 or later, else 12500)",
+        meaning: "Max finished Pods, besides those that a Job has not counted and each workload's last failed one; 0 is no limit (default: 200, or 12500 in a cluster that is older than this default)",
         apply: |s, v| {
             let count: i32 = v.parse().map_err(|_| "expected a number".to_owned())?;
             // As upstream, a negative number is no limit either.

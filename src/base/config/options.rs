@@ -524,7 +524,7 @@ pub static OPTIONS: &[OptionDef] = &[
         "",
         None,
         Server,
-        "Let an agent whose certificate has expired renew it by its pinned key, without a token. The cluster remembers the value; it starts as true, or as false if created before 0.5.0",
+        "Let an agent whose certificate has expired renew it by its pinned key, without a token. The cluster remembers the value; it starts as true, or as false in a cluster that is older than this option",
         |s, v| {
             s.renew_expired_nodes = Some(boolean(v)?);
             Ok(())
@@ -628,7 +628,7 @@ pub static OPTIONS: &[OptionDef] = &[
         "",
         None,
         Server,
-        "Send Pod traffic through each node's --flannel-iface, not to its --node-ip. The cluster remembers the value; it starts as true, or as false if created before 0.4.0",
+        "Send Pod traffic through each node's --flannel-iface, not to its --node-ip. The cluster remembers the value; it starts as true, or as false in a cluster that is older than this option",
         |s, v| {
             s.flannel_iface_routing = Some(boolean(v)?);
             Ok(())

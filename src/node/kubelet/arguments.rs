@@ -210,7 +210,7 @@ pub const ARGUMENTS: &[KubeletArgument] = &[
         name: "image-maximum-gc-age",
         value: "DURATION",
         default: None,
-        meaning: "Running time after which an unused image is removed; `0s` is never (default: `720h` on the `lan` nodes of clusters created with 0.5.0 or later, else `0s`)",
+        meaning: "Running time after which an unused image is removed; `0s` is never (default: `720h` on `lan` nodes; `0s` on others, and in a cluster that is older than this default)",
         apply: |s, v| {
             s.image_gc.maximum_age = Some(duration_or_zero(v)?).filter(|age| !age.is_zero());
             Ok(())

@@ -1,5 +1,7 @@
 //! Finds environment variables that look like options but are not, most likely typos.
 
+use strsim::levenshtein;
+
 use crate::options::{OPTIONS, Role, flags};
 
 /// Variables that are read beside the options, by the executable or by the scripts around it.
@@ -32,7 +34,7 @@ pub fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
     let mut told: Vec<String> = names
         .filter(is_unknown)
         .map(|name| {
-            let near = known.iter().min_by_key(|other| distance(&name, other));
+            let near = known.iter().min_by_key(|other| levenshtein(&name, other));
             let near = near.map(String::as_str).unwrap_or_default();
             format!("ignoring unknown environment variable {name}; did you mean {near}?")
         })
@@ -44,24 +46,9 @@ pub fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
 /// Suggests the closest option to a misspelled name, if one is close enough.
 pub(crate) fn suggest_option(name: &str) -> Option<String> {
     const NEAR: usize = 3;
-    let near = flags(Role::Server).map(|(known, _)| (distance(name, known), known));
+    let near = flags(Role::Server).map(|(known, _)| (levenshtein(name, known), known));
     let (letters, near) = near.min()?;
     (letters <= NEAR && letters < name.len()).then(|| format!("did you mean --{near}?"))
-}
-
-/// The Levenshtein distance.
-fn distance(one: &str, other: &str) -> usize {
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (index, a) in one.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = index + 1;
-        for (column, b) in other.bytes().enumerate() {
-            let changed = diagonal + usize::from(a != b);
-            diagonal = row[column + 1];
-            row[column + 1] = changed.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[other.len()]
 }
 
 #[cfg(test)]
@@ -88,12 +75,5 @@ mod tests {
             told[1].ends_with("did you mean SAMPAN_DATA_DIR?"),
             "{told:?}"
         );
-    }
-
-    #[test]
-    fn distances() {
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("same", "same"), 0);
     }
 }

@@ -35,7 +35,8 @@
 //! | `base/api` | 0 | Kubernetes vocabulary, pure: registry table, schemas, Status, selectors, Quantity, patches, defaulting, validation, codecs, table columns |
 //! | `base/util` | 0 | `disk`, the one way to read and replace our files; clock, back-off, supervised tasks, shutdown, metrics, the file watcher, the LRU cache, mountinfo and resolv.conf readers |
 //! | `base/duration` | 0 | the parser of Go durations, pure (`util` re-exports it) |
-//! | `base/yaml` | 0 | the YAML files of users: encodings, documents, and errors that quote no password; pure |
+//! | `base/encoding` | 0 | text as editors save it: byte order marks and UTF-16; pure |
+//! | `base/yaml` | 0 | the YAML files of users: line ends, documents, and errors that quote no password; pure |
 //! | `base/reasons` | 0 | the texts in conditions, events and errors that `sampan why`, the installer or another component reads, defined once for writer and reader; pure |
 //! | `base/message` | 0 | the values in a message to the owner: a command and its one renderer, a claim's title, text that others can set |
 //! | `base/lock` | 0 | locks between our processes that another account cannot hold; whose a process or an abstract socket is |

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::support::cargo_metadata;
 
 /// Below every layer: any crate may use these.
-const SHARED: [&str; 5] = ["duration", "yaml", "reasons", "lock", "message"];
+const SHARED: [&str; 6] = ["duration", "encoding", "yaml", "reasons", "lock", "message"];
 
 /// Actors: never each other, never the store, never the API server.
 const ACTOR: &str = "client netlink cri host";
@@ -16,6 +16,7 @@ const ACTOR: &str = "client netlink cri host";
 /// Crate, then the crates that it may use, each with all that those may use.
 const LAYERS: &[(&str, &str)] = &[
     ("duration", ""),
+    ("encoding", ""),
     ("yaml", ""),
     ("reasons", ""),
     ("lock", ""),

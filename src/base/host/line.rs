@@ -3,9 +3,7 @@
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
-use sampan_util::disk;
-
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+use sampan_util::{disk, encoding};
 
 /// Puts `line` first in the file, where it belongs to no section, unless the file has it. Returns whether it was added.
 /// Record a [`Change::Line`](crate::Change::Line) before.
@@ -14,7 +12,7 @@ pub fn prepend(path: &Path, line: &str) -> Result<bool, disk::Error> {
     if lines(&content).any(|found| is_same(found, line)) {
         return Ok(false);
     }
-    let rest = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&content);
+    let rest = encoding::bytes_without_bom(&content);
     replace(path, &[line.as_bytes(), b"\n", rest].concat())?;
     Ok(true)
 }
@@ -34,8 +32,7 @@ fn lines(content: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn is_same(found: &[u8], line: &str) -> bool {
-    let found = found.strip_prefix(BYTE_ORDER_MARK).unwrap_or(found);
-    found.trim_ascii() == line.as_bytes()
+    encoding::bytes_without_bom(found).trim_ascii() == line.as_bytes()
 }
 
 /// Keeps the file's mode and owner, and a symbolic link that leads to it.

@@ -149,8 +149,9 @@ pub fn read_text(path: &Path) -> Result<Option<String>, Error> {
     let Some(bytes) = read(path)? else {
         return Ok(None);
     };
-    let text = str::from_utf8(&bytes).map_err(|_| Error::damaged(path, "it is not valid UTF-8"))?;
-    Ok(Some(text.trim_start_matches('\u{feff}').to_owned()))
+    let text = sampan_encoding::utf8(&bytes)
+        .ok_or_else(|| Error::damaged(path, "it is not valid UTF-8"))?;
+    Ok(Some(text.to_owned()))
 }
 
 /// A file that holds one JSON record; see [`parse_record`].

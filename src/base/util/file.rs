@@ -22,9 +22,9 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 
 fn read_text_within(path: &Path, limit: u64, patience: Duration) -> io::Result<String> {
     let bytes = read(path, limit, patience)?;
-    let text = String::from_utf8(bytes).map_err(|_| refused("it is not valid UTF-8".to_owned()))?;
-    // Windows editors add a byte order mark, which would become part of a token or of the first key.
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    let text =
+        sampan_encoding::utf8(&bytes).ok_or_else(|| refused("it is not valid UTF-8".to_owned()))?;
+    Ok(text.to_owned())
 }
 
 /// Like [`read_text`], for arbitrary bytes.

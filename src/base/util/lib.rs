@@ -31,4 +31,5 @@ pub use clock::Clock;
 pub use inbox::Inbox;
 pub use part::ComponentSupervisor;
 pub use sampan_duration as duration;
+pub use sampan_encoding as encoding;
 pub use shutdown::Shutdown;

@@ -19,9 +19,9 @@ impl ResolvConf {
     /// Servers accumulate, the last `search` line wins, and options merge by name.
     pub fn parse(content: &[u8]) -> Self {
         let mut result = Self::default();
-        let text = String::from_utf8_lossy(content);
+        let text = sampan_encoding::utf8_lossy(content);
         let is_valid = |word: &&str| !word.contains(char::REPLACEMENT_CHARACTER);
-        for line in text.trim_start_matches('\u{feff}').lines() {
+        for line in text.lines() {
             let mut words = line.split_whitespace();
             match words.next() {
                 Some("nameserver") => {

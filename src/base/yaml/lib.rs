@@ -9,17 +9,7 @@ use serde_saphyr::budget::BudgetBreach;
 /// The text without its byte order mark, and with LF for each CR that ends a line by itself. PowerShell redirects output
 /// as UTF-16.
 pub fn decode(bytes: Vec<u8>) -> Result<String, &'static str> {
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes.as_chunks().0.iter().copied().map(unit);
-        String::from_utf16(&Vec::from_iter(units)).ok()
-    };
-    let text = match bytes[..] {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        _ => String::from_utf8(bytes).ok(),
-    };
-    let mut text = text.ok_or("it is neither UTF-8 nor UTF-16 text")?;
-    text.drain(..text.len() - text.trim_start_matches('\u{feff}').len());
+    let mut text = sampan_encoding::decode(&bytes).ok_or("it is neither UTF-8 nor UTF-16 text")?;
     if text.matches('\r').count() > text.matches("\r\n").count() {
         text = text.replace("\r\n", "\n").replace('\r', "\n");
     }
@@ -79,7 +69,7 @@ pub fn documents(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// The one document of a file, on its own lines. Templates leave empty documents around it.
 pub fn only_document(text: &str) -> Result<String, String> {
-    let mut all = documents(text.trim_start_matches('\u{feff}'));
+    let mut all = documents(sampan_encoding::without_bom(text));
     let (line, first) = all.next().unwrap_or((1, ""));
     match all.next() {
         Some((line, _)) => Err(format!(

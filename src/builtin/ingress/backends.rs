@@ -11,8 +11,8 @@ use rustls::pki_types::ServerName;
 use sampan_client::ObjectKey;
 use sampan_net::{ClientTls, Trust};
 use sampan_pki::Identity;
+use sampan_util::encoding;
 
-use crate::certificates::without_bom;
 use crate::compile::{Compiler, data, version};
 use crate::problem::Problem;
 use crate::proxy::dial::{Address, BackendTls, is_forbidden};
@@ -188,7 +188,7 @@ impl Compiler<'_> {
                     .iter()
                     .find_map(|key| data(secret, key))
                     .unwrap_or_default();
-                String::from_utf8_lossy(without_bom(pem)).into_owned() + "\n"
+                encoding::utf8_lossy(pem) + "\n"
             };
             let (roots, identity) = secrets.split_at(roots.len());
             let trust = match roots {

@@ -9,6 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use sampan_net::BoxError;
 use sampan_net::crypto_provider;
+use sampan_util::encoding;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::compile::{Compiler, data, version};
@@ -58,10 +59,11 @@ impl Certificates {
 
 /// Errors hold nothing of the key.
 pub(crate) fn certified_key(chain: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, BoxError> {
-    let chain = CertificateDer::pem_slice_iter(without_bom(chain)).collect::<Result<Vec<_>, _>>();
+    let chain = CertificateDer::pem_slice_iter(encoding::bytes_without_bom(chain))
+        .collect::<Result<Vec<_>, _>>();
     let chain = chain.ok().filter(|chain| !chain.is_empty());
     let chain = chain.ok_or("tls.crt holds no PEM certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(without_bom(key));
+    let key = PrivateKeyDer::from_pem_slice(encoding::bytes_without_bom(key));
     let key = key.map_err(|_| "tls.key holds no unencrypted PEM private key")?;
     let signer = match p521::Key::parse(key.secret_der()) {
         Some(p521) => Arc::new(p521),
@@ -76,10 +78,6 @@ pub(crate) fn certified_key(chain: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey
         return Err("tls.key is not the key of tls.crt".into());
     }
     Ok(Arc::new(CertifiedKey::new(chain, signer)))
-}
-
-pub(crate) fn without_bom(pem: &[u8]) -> &[u8] {
-    pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem)
 }
 
 impl Certificate {

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use sampan_util::duration::{self, Syntax};
+use sampan_util::encoding;
 use serde_json::Value;
 
 use crate::problem::Problem;
@@ -128,7 +129,7 @@ impl<'a> Field<'a> {
     ) -> Result<Option<T>, Problem> {
         let parsed = match self.accept().value {
             Value::Null => return Ok(None),
-            Value::String(text) => parse(text.trim_start_matches('\u{feff}').trim()),
+            Value::String(text) => parse(encoding::without_bom(text).trim()),
             Value::Bool(_) | Value::Number(_) => parse(&self.value.to_string()),
             Value::Array(_) | Value::Object(_) => None,
         };

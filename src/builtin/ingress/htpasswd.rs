@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
-use sampan_util::task;
+use sampan_util::{encoding, task};
 use tokio::sync::Semaphore;
 
 /// Seconds of a small board's time for each guess.
@@ -35,8 +35,8 @@ pub(crate) struct Users {
 
 impl Users {
     pub(crate) fn parse(file: &[u8]) -> Result<Self, HtpasswdError> {
-        let text = String::from_utf8_lossy(file);
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let text = encoding::utf8_lossy(file);
+        let lines = text.lines().map(str::trim);
         let mut hashes = HashMap::new();
         for (number, line) in (1..).zip(lines) {
             if line.is_empty() || line.starts_with('#') {

@@ -9,6 +9,7 @@ use sampan_client::{Client, ObjectKey};
 use sampan_pki::certificate::certificates_from_pem;
 use sampan_pki::{CertificateInfo, Identity, PrivateKey};
 use sampan_types::keys;
+use sampan_util::encoding;
 use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate};
 
 use crate::{Error, adoption};
@@ -55,8 +56,7 @@ pub(crate) fn renewal_id(chain: &str) -> Option<String> {
 }
 
 pub(crate) fn text<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
-    let text = std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok()?;
-    Some(text.trim_start_matches('\u{feff}'))
+    encoding::utf8(&secret.data.as_ref()?.get(key)?.0)
 }
 
 impl StoredCertificate {

@@ -13,7 +13,7 @@ use sampan_cri::runtime::v1::{
     ContainerConfig, IdMapping, NamespaceMode, PodSandboxConfig, UserNamespace,
 };
 use sampan_pki::files;
-use sampan_util::disk;
+use sampan_util::{disk, encoding};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -172,7 +172,7 @@ pub fn join(config: &mut ContainerConfig, sandbox: &PodSandboxConfig) {
 /// As upstream, the subordinate IDs of the user `kubelet` if it has any.
 fn pool(subuid: &str, subgid: &str) -> Result<Range<u32>, Error> {
     let entries = [subuid, subgid].map(|text| {
-        let mut lines = text.trim_start_matches('\u{feff}').lines();
+        let mut lines = encoding::without_bom(text).lines();
         lines.find_map(|line| line.trim().strip_prefix("kubelet:"))
     });
     let parse = |entry: &str| {

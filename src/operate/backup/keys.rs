@@ -9,6 +9,7 @@ use sampan_cluster::backup::{CONFIG, DATA};
 use sampan_pki::rotation::{self, Phase, Rotation};
 use sampan_pki::{Authority, CertificateInfo, JoinToken, PrivateKey};
 use sampan_store::sqlite::Snapshot;
+use sampan_util::encoding;
 
 pub(super) const ENCRYPTION_KEYS: &str = "data/server/cred/encryption-keys";
 pub(super) const NODE_NAME_KEY: &str = "data/server/tls/node-name.key";
@@ -160,13 +161,11 @@ impl Check<'_> {
         is_required: bool,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
-        let loaded = match self.files.get(name).map(|bytes| str::from_utf8(bytes)) {
+        let loaded = match self.files.get(name).map(|bytes| encoding::utf8(bytes)) {
             None if !is_required => return None,
             None => Err("it is missing".to_owned()),
-            Some(Err(_)) => Err("it is not text".to_owned()),
-            Some(Ok(text)) => {
-                parse(text.trim_start_matches('\u{feff}')).map_err(|error| error.to_string())
-            }
+            Some(None) => Err("it is not text".to_owned()),
+            Some(Some(text)) => parse(text).map_err(|error| error.to_string()),
         };
         loaded
             .map_err(|reason| self.damage.push(Damage::new(name, reason)))

@@ -25,7 +25,7 @@ use sampan_installer::runtime::PrivateRuntime;
 use sampan_installer::signature::Keys;
 use sampan_net::{reverse_proxy, routes};
 use sampan_pki::JoinToken;
-use sampan_util::task;
+use sampan_util::{encoding, task};
 
 use self::download::{CompressedCopy, accepts_gzip};
 
@@ -309,7 +309,7 @@ pub fn checksums(sums: &str) -> Vec<(String, String)> {
         let is_sum = sum.len() == 64 && sum.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_sum.then(|| (sum.to_ascii_lowercase(), name.to_owned()))
     };
-    sums.trim_start_matches('\u{feff}')
+    encoding::without_bom(sums)
         .lines()
         .filter_map(entry)
         .collect()

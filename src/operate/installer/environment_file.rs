@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use sampan_util::encoding;
+
 use crate::environment::{Variables, is_name};
 
 /// These need a backslash between double quotes.
@@ -27,25 +29,15 @@ struct Assignment {
 /// The text of a file in UTF-8 or, as PowerShell writes it, UTF-16. Other bytes do no harm in a comment, and invalidate any other line.
 pub(crate) fn decode(bytes: &[u8]) -> String {
     let raw = |byte: u8| char::from_u32(RAW_BYTES + u32::from(byte));
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes.as_chunks().0.iter().copied().map(unit);
-        let letters = char::decode_utf16(units);
-        letters
-            .filter_map(|letter| letter.ok().or(raw(0xff)))
-            .collect()
-    };
-    match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        _ => {
-            let mut text = String::new();
-            for chunk in bytes.utf8_chunks() {
-                text.push_str(chunk.valid());
-                text.extend(chunk.invalid().iter().copied().filter_map(raw));
-            }
-            text
-        }
+    if let Some(text) = raw(0xff).and_then(|invalid| encoding::utf16_or(bytes, invalid)) {
+        return text;
     }
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().copied().filter_map(raw));
+    }
+    text
 }
 
 /// UTF-8, which alone systemd and `sh` read, with the invalid bytes that [`decode`] found.
@@ -174,7 +166,7 @@ fn is_portable(text: &str, assignment: &Assignment) -> bool {
 
 fn lines(text: &str) -> Vec<Line> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    let mut rest = text.trim_start_matches('\u{feff}');
+    let mut rest = encoding::without_bom(&text);
     let mut lines = Vec::new();
     while !rest.is_empty() {
         let parsed = assignment(rest);

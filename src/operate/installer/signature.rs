@@ -5,6 +5,7 @@
 //! server distributes those.
 
 use minisign_verify::{PublicKey, Signature};
+use sampan_util::encoding;
 pub use semver::Version;
 
 use crate::{Error, Refusal, files};
@@ -45,7 +46,7 @@ impl Keys {
 
     /// `origin` names the text in the error, which never quotes it: it may be the secret key.
     pub fn parse(text: &str, origin: &'static str) -> Result<Self, Refusal> {
-        let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}'));
+        let lines = text.lines().map(encoding::without_bom);
         let words = lines
             .map(str::trim)
             .filter(|line| !line.starts_with("untrusted comment:") && !line.starts_with('#'))

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use sampan_pki::files::{PRIVATE, create_private_dir, write_atomic};
 use sampan_pki::rotation::CustomKeys;
-use sampan_util::disk;
+use sampan_util::{disk, encoding};
 
 use crate::objects::is_packaged_manifest;
 use crate::options::{K3S_CONFIG_DIR, Options};
@@ -75,9 +75,7 @@ pub(crate) fn read_optional(path: &Path) -> Result<String, Error> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
         read => {
             let bytes = read.map_err(Error::file("read", path))?;
-            Ok(String::from_utf8_lossy(&bytes)
-                .trim_start_matches('\u{feff}')
-                .to_owned())
+            Ok(encoding::utf8_lossy(&bytes))
         }
     }
 }

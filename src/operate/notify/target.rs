@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Secret;
+use sampan_util::encoding;
 use url::Url;
 
 use crate::SendError;
@@ -108,8 +109,7 @@ fn parse_url(bytes: &[u8]) -> Result<Url, &'static str> {
     if bytes.len() > MAX_URL_BYTES {
         return Err("is longer than 2048 bytes");
     }
-    let text = str::from_utf8(bytes).map_err(|_| "is not UTF-8")?;
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let text = encoding::utf8(bytes).ok_or("is not UTF-8")?.trim();
     if text.contains(char::is_whitespace) {
         return Err("has a space or a line break");
     }

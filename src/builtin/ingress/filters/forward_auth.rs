@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use http::{Method, StatusCode};
+use sampan_util::encoding;
 
 use super::subrequest::{TIMEOUT, fetch};
 use super::template::Template;
@@ -327,7 +328,7 @@ fn is_known_snippet(text: &str) -> bool {
             .any(|known| known.0.eq_ignore_ascii_case(name) && known.1 == value.trim_matches('"')),
         _ => false,
     };
-    let lines = text.trim_start_matches('\u{feff}').lines();
+    let lines = encoding::without_bom(text).lines();
     let code = lines.filter_map(|line| line.split('#').next());
     code.flat_map(|line| line.split(';')).all(is_known)
 }

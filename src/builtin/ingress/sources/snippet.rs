@@ -1,5 +1,7 @@
 //! Recognises an nginx snippet that only passes headers on, as charts have for WebSockets. This proxy does that anyway.
 
+use sampan_util::encoding;
+
 /// The headers that a snippet may set, each with the values that only describe the request.
 const FORWARDED: &[(&str, &[&str])] = &[
     ("connection", &["upgrade", "$connection_upgrade"]),
@@ -16,7 +18,7 @@ const FORWARDED: &[(&str, &[&str])] = &[
 
 /// Whether leaving the snippet out lets no more requests pass, and no more of a request. Anything unknown says no.
 pub(crate) fn only_passes_headers(snippet: &str) -> bool {
-    let lines = snippet.trim_start_matches('\u{feff}').lines();
+    let lines = encoding::without_bom(snippet).lines();
     // As in nginx, only a word can begin a comment.
     let words = lines.flat_map(|line| {
         line.split_whitespace()

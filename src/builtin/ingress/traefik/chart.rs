@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use sampan_client::ObjectKey;
+use sampan_util::encoding;
 use serde_json::{Map, Value};
 
 use crate::class::Dialect;
@@ -107,10 +108,7 @@ fn values(spec: &Value) -> Result<Value, Problem> {
     if needs_secrets(spec) {
         return Err(Problem::Restriction("valuesSecrets".to_owned()));
     }
-    let text = spec["valuesContent"]
-        .as_str()
-        .unwrap_or_default()
-        .trim_start_matches('\u{feff}');
+    let text = encoding::without_bom(spec["valuesContent"].as_str().unwrap_or_default());
     let mut options = serde_saphyr::Options::default();
     options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::LastWins;
     // The text is left out of the message: it may hold tokens.

@@ -5,6 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use k8s_openapi::api::core::v1::Secret;
 use sampan_cri::runtime::v1::AuthConfig;
+use sampan_util::encoding;
 use serde_json::{Map, Value};
 
 #[derive(Debug, Clone)]
@@ -43,8 +44,8 @@ fn member<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
 fn entries(secret: &Secret) -> Map<String, Value> {
     let data = secret.data.as_ref();
     let parse = |key: &str| -> Option<Value> {
-        let text = String::from_utf8_lossy(&data?.get(key)?.0);
-        serde_json::from_str(text.trim_start_matches('\u{feff}')).ok()
+        let text = encoding::utf8_lossy(&data?.get(key)?.0);
+        serde_json::from_str(&text).ok()
     };
     let entries = parse(".dockerconfigjson")
         .and_then(|config| member(&config, "auths").cloned())

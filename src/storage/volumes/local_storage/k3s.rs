@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error};
+use sampan_util::encoding;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -87,7 +88,7 @@ impl K3sConfig {
 
     fn all_paths(&self) -> Result<Paths, InvalidK3sConfig> {
         let text = self.0.get("config.json").map_or("{}", String::as_str);
-        serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        serde_json::from_str(encoding::without_bom(text))
             .map_err(|error| InvalidK3sConfig::Json(error.to_string()))
     }
 

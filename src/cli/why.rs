@@ -195,6 +195,6 @@ fn no_access(error: &anyhow::Error) -> Finding {
         cause,
         "sudo sampan why   # on a server, or set KUBECONFIG",
     );
-    finding.evidence.push("not seen: anything".to_owned());
+    finding.evidence.push("not seen: anything".into());
     finding
 }

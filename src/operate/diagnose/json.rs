@@ -21,11 +21,5 @@ pub(crate) fn pairs(labels: &Value) -> String {
 
 /// At most five names, for a sentence.
 pub(crate) fn join<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    const MAX: usize = 5;
-    let all: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    match all.len() {
-        0 => "none".to_owned(),
-        1..=MAX => all.join(", "),
-        count => format!("{} and {} more", all[..MAX].join(", "), count - MAX),
-    }
+    crate::text::list(items.into_iter().map(|item| item.to_string())).words()
 }

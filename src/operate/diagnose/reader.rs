@@ -12,6 +12,7 @@ use crate::index::IndexKey;
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::report::{Diagnosis, Finding, Layer, State, Step};
+use crate::text::{Text, list, text};
 use crate::url::Url;
 
 /// How many dependencies deep a diagnosis goes. They may form a cycle.
@@ -45,11 +46,11 @@ pub(crate) struct Reader<'a> {
     namespace: String,
     gaps: RefCell<BTreeMap<Query, (Need, Failure)>>,
     /// Aspects that no query can check.
-    unchecked: RefCell<BTreeSet<String>>,
+    unchecked: RefCell<BTreeSet<Text>>,
     steps: RefCell<Vec<Step>>,
-    notes: RefCell<Vec<String>>,
+    notes: RefCell<Vec<Text>>,
     /// Signs of trouble without a known cause.
-    doubts: RefCell<BTreeSet<String>>,
+    doubts: RefCell<BTreeSet<Text>>,
     /// The object or URL under diagnosis. An overview has neither.
     pub(crate) subject: Option<&'a Subject>,
     pub(crate) url: Option<&'a Url>,
@@ -117,8 +118,8 @@ impl<'a> Reader<'a> {
     }
 
     /// For a sign of trouble that no rule explains. The verdict then shows it instead of saying "healthy".
-    pub(crate) fn doubt(&self, sign: String) {
-        self.doubts.borrow_mut().insert(sign);
+    pub(crate) fn doubt(&self, sign: impl Into<Text>) {
+        self.doubts.borrow_mut().insert(sign.into());
     }
 
     /// Many users may not list all namespaces, which is no gap.
@@ -183,9 +184,9 @@ impl<'a> Reader<'a> {
     }
 
     /// For what a rule has no means to check. The verdict then names it instead of saying "healthy".
-    pub(crate) fn mark_unchecked(&self, what: String) -> MissingFact {
+    pub(crate) fn mark_unchecked(&self, what: impl Into<Text>) -> MissingFact {
         self.omissions.set(self.omissions.get() + 1);
-        self.unchecked.borrow_mut().insert(what);
+        self.unchecked.borrow_mut().insert(what.into());
         MissingFact
     }
 
@@ -195,9 +196,9 @@ impl<'a> Reader<'a> {
             return vec!["logs, Secrets and requests to apps, which only sampan why tries".into()];
         }
         let gaps = self.gaps.borrow();
-        let unread = gaps.keys().map(Query::to_string);
+        let unread = gaps.keys().map(|query| Text::from(query.to_string()));
         let all = unread.chain(self.unchecked.borrow().clone());
-        all.map(|what| crate::text::show(&what)).collect()
+        all.map(|what| what.show()).collect()
     }
 
     /// An overview is only as complete as the diagnoses in it, which report their own required facts.
@@ -335,11 +336,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Qualifies a cause that was reached by ruling out `others`, which only events show.
-    pub(crate) fn unless_events(&self, object: &Value, cause: String, others: &str) -> String {
+    pub(crate) fn unless_events(&self, object: &Value, cause: Text, others: &str) -> Text {
         match self.items(Kind::Event, object.namespace(), Need::Detail) {
             Ok(_) => cause,
             Err(MissingFact) => {
-                format!("{cause}; events could not be read, so the cause may also be {others}")
+                text!(
+                    "{}; events could not be read, so the cause may also be {others}",
+                    cause
+                )
             }
         }
     }
@@ -356,7 +360,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Evidence for a healthy verdict.
-    pub(crate) fn note(&self, note: String) {
+    pub(crate) fn note(&self, note: impl Into<Text>) {
+        let note = note.into();
         let mut notes = self.notes.borrow_mut();
         if !notes.contains(&note) {
             notes.push(note);
@@ -417,19 +422,23 @@ impl<'a> Reader<'a> {
         let mut finding = finding.unwrap_or_else(|| {
             let cause = match is_partial {
                 _ if !doubts.is_empty() => {
-                    format!("No cause was found, but {}", crate::json::join(&doubts))
+                    text!("No cause was found, but {}", list(doubts.iter().cloned()))
                 }
-                false => healthy,
-                true => format!(
+                false => healthy.into(),
+                true => text!(
                     "Nothing is wrong in what could be checked, which leaves out {}",
-                    crate::json::join(gaps.keys().map(Query::to_string).chain(unchecked.clone()))
+                    list(
+                        gaps.keys()
+                            .map(|query| Text::from(query.to_string()))
+                            .chain(unchecked.clone())
+                    )
                 ),
             };
             let next = subject.as_ref().map_or_else(
                 || command!("kubectl get events -A"),
                 |subject| subject.named_in("kubectl describe"),
             );
-            let unchecked = unchecked.iter().map(|what| format!("not checked: {what}"));
+            let unchecked = unchecked.iter().map(|what| text!("not checked: {}", what));
             Finding::new(Layer::None, cause, next)
                 .all(doubts.iter().cloned())
                 .all(self.notes.take())
@@ -437,7 +446,7 @@ impl<'a> Reader<'a> {
         });
         self.record(finding.layer, State::Broken);
         let missing = gaps.iter();
-        let missing = missing.map(|(query, (_, failure))| format!("not seen: {query}: {failure}"));
+        let missing = missing.map(|(query, (_, failure))| text!("not seen: {query}: {failure}"));
         finding.evidence.extend(missing);
         let mut chain = self.steps.take();
         chain.sort_by_key(|step| step.layer);

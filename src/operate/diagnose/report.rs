@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::json::Json;
 use crate::kind::{Kind, Subject, SubjectError};
 use crate::problems::{ProblemList, Severity};
-use crate::text::{self, PRIVATE};
+use crate::text::Text;
 use crate::web::PortCheck;
 
 /// How many seconds a state may last before it is a problem: work that takes a moment, and a Deployment's default
@@ -61,12 +61,12 @@ pub struct Step {
     pub state: State,
 }
 
-/// What a rule found. It serializes as the JSON of `sampan why`.
+/// What a rule found. A [`Diagnosis`] has its sentences as finished lines, and then it serializes as the JSON of `sampan why`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct Finding<T = Text> {
     pub layer: Layer,
-    pub cause: String,
-    pub evidence: Vec<String>,
+    pub cause: T,
+    pub evidence: Vec<T>,
     #[serde(serialize_with = "as_line")]
     pub next: Command,
     /// It harms nothing: it is shown for its object, but is no problem and fails no exit code.
@@ -100,7 +100,7 @@ pub(crate) struct Listing {
 }
 
 impl Finding {
-    pub fn new(layer: Layer, cause: impl Into<String>, next: impl Into<Command>) -> Self {
+    pub fn new(layer: Layer, cause: impl Into<Text>, next: impl Into<Command>) -> Self {
         Self {
             layer,
             cause: cause.into(),
@@ -148,12 +148,12 @@ impl Finding {
         self
     }
 
-    pub(crate) fn with(self, evidence: impl Into<String>) -> Self {
-        self.all([evidence.into()])
+    pub(crate) fn with(self, evidence: impl Into<Text>) -> Self {
+        self.all([evidence])
     }
 
-    pub(crate) fn all(mut self, evidence: impl IntoIterator<Item = String>) -> Self {
-        self.evidence.extend(evidence);
+    pub(crate) fn all(mut self, evidence: impl IntoIterator<Item: Into<Text>>) -> Self {
+        self.evidence.extend(evidence.into_iter().map(Into::into));
         self
     }
 
@@ -210,7 +210,7 @@ impl From<&SubjectError> for Finding {
 pub struct Diagnosis {
     /// `None` for the cluster itself.
     pub subject: Option<Subject>,
-    pub finding: Finding,
+    pub finding: Finding<String>,
     pub chain: Vec<Step>,
     /// Whether something could not be read or checked.
     pub is_partial: bool,
@@ -218,20 +218,24 @@ pub struct Diagnosis {
     pub url: Option<crate::Url>,
     /// The cause without the parts that must not leave the cluster.
     pub public_cause: String,
-    /// The same with its [values](crate::text), before it is shown.
-    pub(crate) public_text: String,
+    /// The same as a list of parts, before it is shown.
+    pub(crate) public_text: Text,
     /// The [key](crate::problems::Problem::key) of the problem that an overview lists it under.
     pub problem: Option<String>,
 }
 
 impl Diagnosis {
-    pub fn new(subject: Option<Subject>, mut finding: Finding, chain: Vec<Step>) -> Self {
-        let public_text = redacted(&finding.cause);
-        finding.cause = sentence(&finding.cause);
-
-        for line in &mut finding.evidence {
-            *line = text::show(line);
-        }
+    pub fn new(subject: Option<Subject>, finding: Finding, chain: Vec<Step>) -> Self {
+        let public_text = finding.cause.redacted();
+        let finding = Finding {
+            layer: finding.layer,
+            cause: sentence(&finding.cause),
+            evidence: finding.evidence.iter().map(Text::show).collect(),
+            next: finding.next,
+            is_remark: finding.is_remark,
+            path: finding.path,
+            listing: finding.listing,
+        };
         Self {
             subject,
             finding,
@@ -246,7 +250,7 @@ impl Diagnosis {
 
     /// The public cause, with apps in place of the Pods and Jobs that they have made.
     pub(crate) fn cause_with_apps(&self, app_of: impl Fn(Kind, &str) -> Option<Subject>) -> String {
-        let line = text::show_with_apps(&self.public_text, app_of);
+        let line = self.public_text.show_with_apps(app_of);
         format!("{}.", clause(&line))
     }
 
@@ -279,32 +283,13 @@ impl Diagnosis {
     }
 }
 
-/// Marks a part of a cause that must not leave the cluster: a program's output, or what was read from a Secret.
-/// One that starts with a separator is left out whole; any other leaves a placeholder.
-pub(crate) fn private(text: &str) -> String {
-    let [open, close] = PRIVATE;
-    format!("{open}{}{close}", text.replace(PRIVATE, ""))
-}
-
-fn redacted(text: &str) -> String {
-    let mut parts = text.split(PRIVATE[0]);
-    let start = parts.next().unwrap_or_default().to_owned();
-    parts.fold(start, |text, part| {
-        let (hidden, rest) = part.split_once(PRIVATE[1]).unwrap_or((part, ""));
-        if hidden.starts_with([';', ':', ' ']) {
-            return text + rest;
-        }
-        text + "(shown by sampan why)" + rest
-    })
-}
-
 /// Without a full stop.
 fn clause(text: &str) -> &str {
     text.trim_end_matches(['.', ' ', '\n'])
 }
 
-fn sentence(text: &str) -> String {
-    let line = text::show(text);
+fn sentence(text: &Text) -> String {
+    let line = text.show();
     format!("{}.", clause(&line))
 }
 

@@ -65,7 +65,7 @@ use crate::kind::{Kind, SUBJECTS, Subject};
 use crate::problems::Severity;
 use crate::reader::{Need, Outcome, Pending, Reader, Rule};
 use crate::report::{Diagnosis, Finding, Layer, Overview, QUICK_SECONDS};
-use crate::text::title;
+use crate::text::{Text, text, title};
 use crate::url::Url;
 
 fn rules_of(kind: Kind) -> &'static [Rule] {
@@ -413,7 +413,7 @@ fn kubectl(verb: &'static str, kind: Kind, object: &Value) -> Command {
 
 impl Finding {
     /// A finding whose next command describes the object.
-    fn about(layer: Layer, cause: String, kind: Kind, object: &Value) -> Self {
+    fn about(layer: Layer, cause: impl Into<Text>, kind: Kind, object: &Value) -> Self {
         Self::new(layer, cause, kubectl("describe", kind, object))
     }
 }
@@ -424,7 +424,7 @@ fn finalizers(kind: Kind, object: &Value) -> Outcome {
     if !object.is_deleting() || finalizers.is_empty() {
         return Ok(None);
     }
-    let cause = format!(
+    let cause = text!(
         "{} is deleted, but the controller of its finalizer {} has not released it",
         title(kind, object.name()),
         join(finalizers.iter().map(plain))

@@ -810,7 +810,7 @@ fn a_command_line_names_one_object() {
     }
     let finding = crate::report::Finding::from(&read("widget/x").unwrap_err());
     assert!(
-        finding.layer == Layer::Api && finding.cause.contains("widget"),
+        finding.layer == Layer::Api && finding.cause.show().contains("widget"),
         "{finding:?}"
     );
 }

@@ -8,7 +8,7 @@ use crate::json::Json;
 use crate::kind::{Kind, Subject};
 use crate::reader::{Need, Reader};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
-use crate::text::pod_title;
+use crate::text::{pod_title, text};
 use crate::web::record::{CONFIG_MAP, NAMESPACE, Record};
 use crate::web::{Answer, PortCheck, Verdict, WebPort};
 
@@ -189,7 +189,7 @@ pub(super) fn of_workload(reader: &Reader<'_>, subject: &Subject) -> Option<Find
 fn finding(reader: &Reader<'_>, check: &PortCheck) -> Option<Finding> {
     let PortCheck { port, answer, .. } = check;
     let pod: &Value = reader.find(Kind::Pod, &port.workload.namespace, port.pods.first()?)?;
-    let cause = format!(
+    let cause = text!(
         "Port {} of {} {answer}, although its container runs",
         port.title(),
         pod_title(pod.name())

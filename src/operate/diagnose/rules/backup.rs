@@ -10,7 +10,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::stored;
+use crate::text::{stored, text};
 
 /// All backups fail together for a fault of their repository. Any other failure is a problem of its own.
 fn key(error: &str, own: &str) -> String {
@@ -44,13 +44,13 @@ pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
         volume.annotation(keys::HOLD),
         volume.annotation(keys::RECOVER),
     ) {
-        (Some(reason), _) => format!("The volume of claim {name} is held: {}", stored(reason)),
+        (Some(reason), _) => text!("The volume of claim {name} is held: {}", stored(reason)),
         (None, Some(_)) => match status_of(claim, volume).and_then(|status| status.error) {
-            None => format!(
+            None => text!(
                 "The volume of claim {name} waits to be restored on node {}",
                 volume.annotation(keys::VOLUME_NODE).unwrap_or_default()
             ),
-            Some(error) => format!(
+            Some(error) => text!(
                 "The volume of claim {name} cannot be restored: {}",
                 stored(&error)
             ),
@@ -81,19 +81,19 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
             reader.note(last);
             return Ok(None);
         }
-        (None, Some(why)) => format!(
+        (None, Some(why)) => text!(
             "The last snapshot of claim {} is live, not of one instant: {}",
             claim.name(),
             stored(why)
         ),
-        (Some(error), _) => format!(
+        (Some(error), _) => text!(
             "The backup of claim {} fails: {}",
             claim.name(),
             stored(error)
         ),
     };
     // The same backup would fail again.
-    let step = if cause.contains("needs a pause of more than") {
+    let step = if cause.words().contains("needs a pause of more than") {
         command!("sudo sampan backup setup --max-pause DURATION")
     } else {
         volume_command("backup", claim)
@@ -180,7 +180,7 @@ pub(super) fn failed_jobs(config: &Value) -> Vec<Finding> {
             .map_or("never".to_owned(), |time| time.to_string());
         let finding = Finding::new(
             Layer::Storage,
-            format!("{what} fails: {}", stored(error)),
+            text!("{what} fails: {}", stored(error)),
             next,
         );
         let finding = finding.keyed(key).warning();

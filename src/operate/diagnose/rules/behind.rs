@@ -10,7 +10,7 @@ use crate::json::Json;
 use crate::kind::check_name;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::{offer, stored};
+use crate::text::{offer, stored, text};
 
 /// Why a container waits whose directory has lost the data of its last snapshot.
 const DATA_MISSING: &str = "VolumeDataMissing";
@@ -30,7 +30,7 @@ pub(super) fn data_missing(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let app = App::of(&serde_json::json!({"kind": "Pod", "metadata": pod["metadata"]}));
     let restart = || command!("sampan app restart").about(&app.namespace, &app.name);
     let restore = reader.typed(restart().with("--yes"));
-    let cause = format!(
+    let cause = text!(
         "Project {} waits: {}. If a disk is missing, mount it. To restore the data, run {}; to start without it, run {}",
         app.name,
         stored(status.text("state.waiting.message")),
@@ -52,7 +52,7 @@ pub(super) fn of_claim(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let keep = reader.typed(volume_command("backup", claim).with("--as-newest"));
     let finding = match check_name(&newer.id) {
         Ok(id) => {
-            let cause = format!(
+            let cause = text!(
                 "The volume of claim {name} may be older than its snapshot {id} of {:.0}, as after it was emptied or its disk was put back from an image. To keep the present data, run {}; or return to the snapshot",
                 newer.time,
                 offer(keep)

@@ -16,7 +16,7 @@ use crate::kind::Kind;
 use crate::probe::Certificate;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer, ROLLOUT_SECONDS};
-use crate::text::offer;
+use crate::text::{Text, offer, text};
 
 const EXPIRY_WARNING_SECONDS: i64 = 7 * 86_400;
 
@@ -158,7 +158,7 @@ const FULL_CHAIN: &str = "put the whole chain (fullchain.pem) into tls.crt of it
 /// Judges the certificate of a handshake as a browser would. A private CA may be trusted there and not here.
 pub(super) fn served(
     reader: &Reader<'_>,
-    title: &str,
+    title: &Text,
     host: &str,
     certificate: &Certificate,
 ) -> Option<Finding> {
@@ -217,7 +217,7 @@ pub(super) fn served(
             reader.mark_unchecked(format!("whether browsers trust the certificate for {host} (this machine does not: its issuer {issuer} is private or self-signed, or the chain is incomplete)"));
         }
         if !is_trusted && issuer.contains(HOME_CA_NAME) && reader.url.is_some() {
-            reader.mark_unchecked(format!("whether your browser trusts the home CA, which has issued the certificate for {host} (this machine does not; see {})", offer(reader.typed("sampan certificate home-ca"))));
+            reader.mark_unchecked(text!("whether your browser trusts the home CA, which has issued the certificate for {host} (this machine does not; see {})", offer(reader.typed("sampan certificate home-ca"))));
         }
         reader.note(summary);
         return None;
@@ -225,7 +225,7 @@ pub(super) fn served(
     Some(
         Finding::new(
             Layer::Config,
-            format!("{title} serves {host} with {why}"),
+            text!("{} serves {host} with {why}", title),
             CHECK_COMMAND,
         )
         .with(summary),

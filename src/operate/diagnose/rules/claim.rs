@@ -10,7 +10,7 @@ use crate::json::{Json, join, selects};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
-use crate::text::pod_title;
+use crate::text::{Text, list, pod_title, text};
 
 const CLAIM: Kind = Kind::PersistentVolumeClaim;
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -90,7 +90,7 @@ pub(super) fn class_name(claim: &Value) -> &str {
     annotated.unwrap_or(claim.text("spec.storageClassName"))
 }
 
-fn storage(claim: &Value, cause: String) -> Finding {
+fn storage(claim: &Value, cause: impl Into<Text>) -> Finding {
     Finding::about(Layer::Storage, cause, CLAIM, claim).with(format!(
         "claim {} is {}",
         claim.name(),
@@ -110,10 +110,11 @@ fn deleted(reader: &Reader<'_>, claim: &Value) -> Outcome {
         true => ": a Pod that has finished counts too, so delete it or its Job",
         false => "",
     };
-    let users = join(users.into_iter().map(|user| pod_title(user.name())));
-    let cause = format!(
-        "Claim {} is deleted, and stays only while {users} uses it{remedy}",
-        claim.name()
+    let users = list(users.into_iter().map(|user| pod_title(user.name())));
+    let cause = text!(
+        "Claim {} is deleted, and stays only while {} uses it{remedy}",
+        claim.name(),
+        users
     );
     Ok(Some(storage(claim, cause)))
 }
@@ -202,23 +203,23 @@ fn unbound(reader: &Reader<'_>, claim: &Value) -> Outcome {
     let why = match warning {
         Some(event) => super::logs::shielded(event.text("message")),
         None if class(reader, claim).is_none() && !class_name(claim).is_empty() => {
-            format!(
+            text!(
                 "no volume of the StorageClass {} is available",
                 class_name(claim)
             )
         }
         None if provisioner == NO_PROVISIONER => {
-            "no PersistentVolume matches it, and it has no StorageClass that provisions one"
-                .to_owned()
+            "no PersistentVolume matches it, and it has no StorageClass that provisions one".into()
         }
-        None if provisioner == K3S_PROVISIONER && class_name(claim) == LOCAL_PATH_CLASS => format!(
+        None if provisioner == K3S_PROVISIONER && class_name(claim) == LOCAL_PATH_CLASS => text!(
             "the StorageClass {LOCAL_PATH_CLASS} is not Sampan's, and its provisioner {provisioner} has not created the volume; unless you run that provisioner, delete the class and restart the server, which then creates its own"
         ),
-        None => format!("the provisioner {provisioner} has not created its volume"),
+        None => text!("the provisioner {provisioner} has not created its volume"),
     };
-    let cause = format!(
-        "Claim {} is not bound: {why}{}",
+    let cause = text!(
+        "Claim {} is not bound: {}{}",
         claim.name(),
+        why,
         volume::near_miss(reader, claim)
     );
     let mut finding = storage(claim, cause).event(warning.or(events.next()));
@@ -355,7 +356,7 @@ pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
     }
     for (name, is_ephemeral) in claim_names(pod) {
         let Some(claim) = reader.get(CLAIM, pod.namespace(), &name)? else {
-            let cause = format!(
+            let cause = text!(
                 "{} waits for the claim {}, which does not exist{}",
                 pod_title(pod.name()),
                 Untrusted::new(&name),
@@ -380,7 +381,7 @@ pub(super) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
             return Ok(Some(finding.condition(scheduling::refusal(pod))));
         }
         if pod.has("spec.nodeName") && awaits_consumer(reader, claim) {
-            let cause = format!(
+            let cause = text!(
                 "Claim {name} waits for the scheduler, which {} bypasses with nodeName: use a nodeSelector",
                 pod_title(pod.name())
             );
@@ -408,9 +409,9 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
             let users = consumers(reader, claim)?
                 .into_iter()
                 .filter(|one| one.has("spec.nodeName") && !pod::is_finished(one));
-            let cause = format!(
+            let cause = text!(
                 "Claim {name} is ReadWriteOncePod, and {} already uses it; a Deployment needs the strategy Recreate",
-                join(users.map(|user| pod_title(user.name())))
+                list(users.map(|user| pod_title(user.name())))
             );
             return Ok(Some(storage(claim, cause).condition(refusal)));
         }
@@ -430,7 +431,7 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
             ),
         };
         let volume = claim.text("spec.volumeName");
-        let cause = format!(
+        let cause = text!(
             "The volume {volume} of claim {name}, which {} uses, is on {location}",
             pod_title(pod.name())
         );
@@ -448,7 +449,7 @@ pub(super) fn volume_elsewhere(reader: &Reader<'_>, pod: &Value) -> Outcome {
     }
     Ok(refusal.map(|refusal| {
         let claims = join(claim_names(pod).map(|one| one.0));
-        let cause = format!(
+        let cause = text!(
             "No node can provide the claim {claims} of {}: {}",
             pod_title(pod.name()),
             refusal.text("message")

@@ -13,8 +13,8 @@ use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, event_time, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader};
-use crate::report::{Finding, Layer, QUICK_SECONDS, ROLLOUT_SECONDS, private};
-use crate::text::{own, pod_title};
+use crate::report::{Finding, Layer, QUICK_SECONDS, ROLLOUT_SECONDS};
+use crate::text::{Text, own, pod_title, private, text};
 
 /// Of the lines that are read, this many last ones count that are no frames of a stack trace.
 const LOG_LINES: usize = 10;
@@ -93,13 +93,13 @@ fn containers(pod: &Value) -> impl Iterator<Item = Container<'_>> {
 }
 
 impl<'a> Container<'a> {
-    fn title(&self) -> String {
+    fn title(&self) -> Text {
         let kind = if self.is_init {
             "Init container"
         } else {
             "Container"
         };
-        format!(
+        text!(
             "{kind} {} of {}",
             self.spec.text("name"),
             pod_title(self.pod.name())
@@ -194,7 +194,13 @@ impl<'a> Container<'a> {
     }
 
     /// A finding with the exit and the last log lines as its evidence.
-    fn exited(&self, reader: &Reader<'_>, exit: &Value, layer: Layer, cause: String) -> Finding {
+    fn exited(
+        &self,
+        reader: &Reader<'_>,
+        exit: &Value,
+        layer: Layer,
+        cause: impl Into<Text>,
+    ) -> Finding {
         let previous = !self.status.has("state.terminated");
         let (reason, code) = (exit.text("reason"), exit.int("exitCode"));
         let restarts = self.status.int("restartCount");
@@ -247,12 +253,12 @@ impl<'a> Container<'a> {
     }
 
     /// Why a probe fails, to be appended to a cause.
-    fn probe_detail(&self, reader: &Reader<'_>, kind: Probe) -> String {
+    fn probe_detail(&self, reader: &Reader<'_>, kind: Probe) -> Text {
         let Some(output) = self
             .probe_failure(reader, kind)
             .and_then(|event| kind.output(event.text("message")))
         else {
-            return String::new();
+            return Text::default();
         };
         let probe = self.probe(kind);
         let target = ["httpGet", "tcpSocket", "grpc"]
@@ -261,7 +267,7 @@ impl<'a> Container<'a> {
             .find(|port| !port.is_null());
         let Some(target) = target else {
             if EXEC_TIMED_OUT.is_in(output) {
-                return ": its command hangs, or needs more than timeoutSeconds".to_owned();
+                return ": its command hangs, or needs more than timeoutSeconds".into();
             }
             return logs::quoting(":", output);
         };
@@ -281,7 +287,7 @@ impl<'a> Container<'a> {
         if let (Some((Sign::Refused, why)), Some(number)) = (failure, number)
             && let Some(listener) = listening::find(reader, self.pod, self.spec, &log, number)
         {
-            return format!(": {why}; {}", listener.describe());
+            return text!(": {why}; {}", listener.describe());
         }
         let has = |origin, line| foreign::recognize(origin, line).is_some();
         let progress = log
@@ -289,29 +295,29 @@ impl<'a> Container<'a> {
             .filter(|line| has(Origin::Starting, **line) && !has(Origin::ErrorLine, **line));
         let progress = progress.map(|line| logs::quoting(" in", line));
         let progress =
-            progress.map(|line| format!("its log shows progress{line}, so it is still starting"));
+            progress.map(|line| text!("its log shows progress{}, so it is still starting", line));
         match (status, failure) {
-            _ if number.is_none() => ": the container has no port of that name".to_owned(),
+            _ if number.is_none() => ": the container has no port of that name".into(),
             (Some("404"), _) => {
-                ": the application responds with 404, so the probe's path is wrong".to_owned()
+                ": the application responds with 404, so the probe's path is wrong".into()
             }
             (Some(status @ ("401" | "403")), _) => {
-                format!(": the application responds with {status}, so that path needs credentials")
+                text!(": the application responds with {status}, so that path needs credentials")
             }
-            (Some("400"), _) => ": the application responds with 400; a probe sends the Pod's address as its Host and speaks plain HTTP, unless httpHeaders or scheme say otherwise".to_owned(),
-            (Some(status), _) => format!(": the application responds with {status}"),
+            (Some("400"), _) => ": the application responds with 400; a probe sends the Pod's address as its Host and speaks plain HTTP, unless httpHeaders or scheme say otherwise".into(),
+            (Some(status), _) => text!(": the application responds with {status}"),
             (_, Some((Sign::Refused, why)))
                 if !declared.is_empty()
                     && number.is_some_and(|number| !declared.contains(&number)) =>
             {
-                format!(
+                text!(
                     ": {why}, and the container declares port {}",
                     join(declared)
                 )
             }
-            (_, Some((Sign::Refused, why))) if kind == Probe::Readiness => format!(
+            (_, Some((Sign::Refused, why))) if kind == Probe::Readiness => text!(
                 ": {why}; {}",
-                progress.as_deref().unwrap_or("the port is wrong, or the program listens on 127.0.0.1 only or is still starting")
+                progress.unwrap_or_else(|| "the port is wrong, or the program listens on 127.0.0.1 only or is still starting".into())
             ),
             (_, Some((Sign::Refused, why))) => {
                 let allowed = probe.int("initialDelaySeconds")
@@ -322,14 +328,14 @@ impl<'a> Container<'a> {
                     "a startupProbe or a longer initialDelaySeconds"
                 };
                 let rest = progress.map_or_else(
-                    || ", otherwise the port is wrong or bound to 127.0.0.1".to_owned(),
-                    |progress| format!(": {progress}"),
+                    || ", otherwise the port is wrong or bound to 127.0.0.1".into(),
+                    |progress| text!(": {}", progress),
                 );
-                format!(": {why} within the {allowed} s that the probe allows; a slow start needs {remedy}{rest}")
+                text!(": {why} within the {allowed} s that the probe allows; a slow start needs {remedy}{}", rest)
             }
             (_, Some((_, why))) => match self.spec.text("resources.limits.cpu") {
-                "" => format!(": {why}"),
-                limit => format!(": {why}; its CPU limit of {limit} may throttle it"),
+                "" => text!(": {why}"),
+                limit => text!(": {why}; its CPU limit of {limit} may throttle it"),
             },
             (None, None) => logs::quoting(":", output),
         }
@@ -350,22 +356,22 @@ impl<'a> Container<'a> {
         &self.spec[format!("{}Probe", kind.name())]
     }
 
-    fn probe_target(&self, kind: Probe) -> String {
+    fn probe_target(&self, kind: Probe) -> Text {
         let probe = self.probe(kind);
         let port = |handler: &str| plain(&probe[handler]["port"]);
         if probe.has("httpGet") {
             // A query or a command may hold a password.
             let path = match probe.text("httpGet.path").split_once('?') {
-                Some((path, query)) => format!("{}?{}", Untrusted::new(path), private(query)),
-                None => Untrusted::new(probe.text("httpGet.path")).to_string(),
+                Some((path, query)) => text!("{}?{}", Untrusted::new(path), private(query)),
+                None => text!("{}", Untrusted::new(probe.text("httpGet.path"))),
             };
-            format!("GET {path} on port {}", port("httpGet"))
+            text!("GET {} on port {}", path, port("httpGet"))
         } else if probe.has("tcpSocket") {
-            format!("TCP port {}", port("tcpSocket"))
+            text!("TCP port {}", port("tcpSocket"))
         } else if probe.has("grpc") {
-            format!("gRPC port {}", port("grpc"))
+            text!("gRPC port {}", port("grpc"))
         } else {
-            format!("exec{}", private(&format!(" {}", probe.at("exec.command"))))
+            text!("exec{}", private(&format!(" {}", probe.at("exec.command"))))
         }
     }
 }
@@ -382,13 +388,13 @@ pub(super) fn image(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let error = format!("{message} {}", pulled.map_or("", |[_, error]| error));
     let known = foreign::recognize(Origin::ImagePull, &error.replace(image, ""));
     let (why, is_pull) = match container.waiting_reason() {
-        "InvalidImageName" => ("its name is invalid".to_owned(), false),
+        "InvalidImageName" => ("its name is invalid".into(), false),
         "ErrImageNeverPull" => (
-            "it is not on the node, and imagePullPolicy is Never".to_owned(),
+            "it is not on the node, and imagePullPolicy is Never".into(),
             false,
         ),
         _ => (
-            known.map_or_else(|| message.to_owned(), |(_, why)| own(why)),
+            known.map_or_else(|| message.into(), |(_, why)| own(why)),
             true,
         ),
     };
@@ -397,16 +403,18 @@ pub(super) fn image(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let finding = match missing.map(Untrusted::new) {
         Some(secret) => Finding::new(
             Layer::Config,
-            format!(
-                "The image pull secret {secret} does not exist, and image {image} cannot be pulled: {why}"
+            text!(
+                "The image pull secret {secret} does not exist, and image {image} cannot be pulled: {}",
+                why
             ),
             command!("kubectl get secrets -n {}", pod.namespace()),
         ),
         None => Finding::new(
             Layer::Image,
-            format!(
-                "Image {image} of {} cannot be pulled: {why}{}",
+            text!(
+                "Image {image} of {} cannot be pulled: {}{}",
                 pod_title(pod.name()),
+                why,
                 imported(reader, &container)
             ),
             kubectl("describe", Kind::Pod, pod),
@@ -492,17 +500,17 @@ fn missing_pull_secret<'a>(reader: &Reader<'_>, pod: &'a Value) -> Option<&'a st
 }
 
 /// The first ConfigMap, Secret or key that a container's environment needs and lacks.
-fn missing_variable(reader: &Reader<'_>, container: &Container<'_>) -> Option<(Kind, String)> {
+fn missing_variable(reader: &Reader<'_>, container: &Container<'_>) -> Option<(Kind, Text)> {
     let namespace = container.pod.namespace();
     let all = environment::references(container.spec);
     let mut references = all.filter(|(_, reference)| reference["optional"] != true);
     references.find_map(|(kind, reference)| {
         let (name, key) = (reference.text("name"), reference.text("key"));
         match reader.lookup((kind, namespace, name), Need::Detail).ok()? {
-            None => Some((kind, reader.elsewhere(kind, namespace, name))),
+            None => Some((kind, reader.elsewhere(kind, namespace, name).into())),
             Some(object) if !key.is_empty() && object["data"][key].is_null() => Some((
                 kind,
-                format!(
+                text!(
                     "; the keys of {kind} {name}: {}",
                     super::pod::keys_of(object)
                 ),
@@ -525,11 +533,13 @@ pub(super) fn configuration(reader: &Reader<'_>, pod: &Value) -> Outcome {
                 ),
                 hint,
             ),
-            None => (kubectl("describe", Kind::Pod, pod), String::new()),
+            None => (kubectl("describe", Kind::Pod, pod), Text::default()),
         };
-        let cause = format!(
-            "{} cannot be configured: {message}{hint}",
-            container.title()
+        let cause = text!(
+            "{} cannot be configured: {}{}",
+            container.title(),
+            message,
+            hint
         );
         Finding::new(Layer::Config, cause, next).with(container.waiting_evidence())
     }))
@@ -552,7 +562,7 @@ pub(super) fn cannot_start(reader: &Reader<'_>, pod: &Value) -> Outcome {
             .find_map(|prefix| Some(message.rsplit_once(prefix)?.1))
             .unwrap_or(message);
         // The runtime quotes the command, or a variable.
-        let mut cause = format!("{} cannot start: {}", container.title(), private(detail));
+        let mut cause = text!("{} cannot start: {}", container.title(), private(detail));
         if ["StartError", "RunContainerError"].contains(&reason) {
             cause.extend(crun::in_start_error(pod, detail));
         }
@@ -578,7 +588,7 @@ pub(super) fn out_of_memory(reader: &Reader<'_>, pod: &Value) -> Outcome {
             Some(limit) => format!("it needs more than its memory limit of {limit}"),
             None => "it has no memory limit, and the node ran out of memory".to_owned(),
         };
-        let cause = format!("{} was OOM-killed: {why}", container.title());
+        let cause = text!("{} was OOM-killed: {why}", container.title());
         Some(container.exited(reader, exit, Layer::Container, cause))
     }))
 }
@@ -597,9 +607,11 @@ pub(super) fn killed_by_probe(reader: &Reader<'_>, pod: &Value) -> Outcome {
                     return None;
                 }
                 let (title, target) = (container.title(), container.probe_target(kind));
-                let cause = format!(
-                    "{title} is killed because it fails its {} probe ({target}){}",
+                let cause = text!(
+                    "{} is killed because it fails its {} probe ({}){}",
+                    title,
                     kind.name(),
+                    target,
                     container.probe_detail(reader, kind)
                 );
                 let finding = container.exited(reader, exit, Layer::Probe, cause);
@@ -617,7 +629,7 @@ pub(super) fn killed_by_hook(reader: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(hooked.find_map(|container| {
         let event = container.event(reader, "FailedPostStartHook", |_| true);
         let (title, hook) = (container.title(), container.spec.at("lifecycle.postStart"));
-        let cause = format!("{title} is killed because its postStart hook fails");
+        let cause = text!("{} is killed because its postStart hook fails", title);
         let finding = if container.waiting_reason() == HOOK_ERROR {
             Finding::new(Layer::Container, cause, kubectl("describe", Kind::Pod, pod))
                 .with(container.waiting_evidence())
@@ -652,7 +664,7 @@ pub(super) fn exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
         } else {
             "exited"
         };
-        let mut cause = format!("{} {verb} with code {code}{meaning}", container.title());
+        let mut cause = text!("{} {verb} with code {code}{meaning}", container.title());
         let killers = [
             ("livenessProbe", "liveness probe"),
             ("startupProbe", "startup probe"),
@@ -669,7 +681,7 @@ pub(super) fn exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
         let mut finding = container.exited(reader, exit, Layer::Container, cause);
         let log = container.log(reader, container.status.has("state.running"));
         if finding.listing.is_symptom && is_end_of_work(reader, pod, exit) {
-            finding.cause = format!("{} ends its work and is started again", container.title());
+            finding.cause = text!("{} ends its work and is started again", container.title());
             finding = finding.intended();
         }
         finding.listing.is_symptom &= foreign::failure_in(&log).is_none();
@@ -716,7 +728,7 @@ pub(super) fn recurring_exits(reader: &Reader<'_>, pod: &Value) -> Outcome {
             ("OOMKilled", limit) => format!("was OOM-killed at its memory limit of {limit}"),
             _ => format!("exited with code {code}{}", foreign::exit_meaning(code)),
         };
-        let cause = format!(
+        let cause = text!(
             "{} has restarted {restarts} times in {} h; the last time it {how} after {} min",
             container.title(),
             (lifetime + 3599) / 3600,
@@ -749,7 +761,10 @@ pub(super) fn starting(reader: &Reader<'_>, pod: &Value) -> Outcome {
     };
     let title = container.title();
     if let Some(age) = reader.age(container.status, "state.running.startedAt") {
-        let cause = format!("{title} has not finished after {age} s, and the others wait for it");
+        let cause = text!(
+            "{} has not finished after {age} s, and the others wait for it",
+            title
+        );
         let finding = Finding::new(Layer::Container, cause, container.logs_command(false));
         return Ok(Some(
             container.with_log(
@@ -769,18 +784,18 @@ pub(super) fn starting(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let (layer, cause) = match event.map(|event| event.text("reason")) {
         Some("Pulling") => (
             Layer::Image,
-            format!(
+            text!(
                 "Image {} is still being pulled",
                 container.spec.text("image")
             ),
         ),
         _ if age < Some(START_SECONDS) => (
             Layer::Node,
-            format!("{title} is still starting on node {node}"),
+            text!("{} is still starting on node {node}", title),
         ),
         _ => (
             Layer::Node,
-            format!("{title} has not been started on node {node}"),
+            text!("{} has not been started on node {node}", title),
         ),
     };
     let others =
@@ -832,9 +847,12 @@ pub(super) fn failing_probe(reader: &Reader<'_>, pod: &Value, kinds: &[Probe]) -
                     let detail = failure()
                         .map(|_| container.probe_detail(reader, kind))
                         .unwrap_or_default();
-                    let cause = format!(
-                        "{title} {verb} its {} probe ({target}){detail}",
-                        kind.name()
+                    let cause = text!(
+                        "{} {verb} its {} probe ({}){}",
+                        title,
+                        kind.name(),
+                        target,
+                        detail
                     );
                     let mut finding =
                         Finding::new(Layer::Probe, cause, container.logs_command(false));
@@ -932,7 +950,7 @@ pub(super) fn logs_errors(reader: &Reader<'_>, pod: &Value) -> Outcome {
                 .count()
                 < 2
         {
-            reader.doubt(format!(
+            reader.doubt(text!(
                 "the log of {}/{} has {}",
                 pod.name(),
                 container.spec.text("name"),
@@ -942,7 +960,7 @@ pub(super) fn logs_errors(reader: &Reader<'_>, pod: &Value) -> Outcome {
         }
         let finding = Finding::new(
             Layer::Container,
-            format!("{title} runs, but logs errors"),
+            text!("{} runs, but logs errors", title),
             container.logs_command(false),
         );
         Some(logs::explain(

@@ -16,7 +16,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader};
 use crate::report::Finding;
-use crate::text::offer;
+use crate::text::{Text, offer, text};
 
 const MAX_SHOWN: usize = 4;
 
@@ -39,10 +39,10 @@ struct DataCopy {
 }
 
 impl DataCopy {
-    fn line(&self, reader: &Reader<'_>, claim: &str) -> String {
+    fn line(&self, reader: &Reader<'_>, claim: &str) -> Text {
         let place = &self.place;
         let command = reader.typed(self.command.clone());
-        format!(
+        text!(
             "earlier data of claim {claim} is {place}; {} brings it back",
             offer(command)
         )
@@ -148,8 +148,8 @@ fn advise(
 ) -> Finding {
     copies.sort_by_key(|copy| copy.standing);
     if let Some(best) = copies.first() {
-        let cause = finding.cause.trim_end_matches('.');
-        finding.cause = format!("{cause}. A copy of the claim's data is {}", best.place);
+        let cause = finding.cause.without_full_stop();
+        finding.cause = text!("{}. A copy of the claim's data is {}", cause, best.place);
         finding.next.clone_from(&best.command);
     }
     let others = copies.iter().take(MAX_SHOWN).skip(1);
@@ -166,7 +166,7 @@ pub(super) fn for_missing_claim(
     let mut all = copies(reader, namespace, name);
     all.extend(of_deleted_volume(reader, namespace, name));
     if all.is_empty() && backup::config(reader).is_some_and(|config| config.has("data.policy")) {
-        return finding.with(format!(
+        return finding.with(text!(
             "the repository may have its data: {}",
             offer(snapshots_command(reader, namespace, name))
         ));
@@ -216,7 +216,7 @@ pub(super) fn for_missing_directory(
 
 /// A claim that was created again is healthy, and empty. That is no problem of the list, because the owner may have meant it, but the
 /// owner who asks is told. Returns the lines for a finding, which hides doubts.
-fn mention_earlier_data(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<String> {
+fn mention_earlier_data(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec<Text> {
     if !reader.has_target() {
         return Vec::new();
     }
@@ -231,7 +231,7 @@ fn mention_earlier_data(reader: &Reader<'_>, namespace: &str, name: &str) -> Vec
         }
     }
     if let Some(copy) = of_deleted_volume(reader, namespace, name) {
-        reader.note(format!(
+        reader.note(text!(
             "earlier data of claim {name} is {}; see {}",
             copy.place,
             offer(snapshots_command(reader, namespace, name))

@@ -11,7 +11,7 @@ use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer};
-use crate::text::title;
+use crate::text::{Argument, text, title};
 
 /// A run that is due this long and has no Job was missed.
 const LATE_SECONDS: i64 = 30;
@@ -30,8 +30,8 @@ pub(super) const RULES: &[Rule] = &[
     (Layer::Controller, missed),
 ];
 
-fn finding(cron: &Value, what: &str) -> Finding {
-    let cause = format!("CronJob {} {what}", cron.name());
+fn finding(cron: &Value, what: impl Argument) -> Finding {
+    let cause = text!("CronJob {} {}", cron.name(), what);
     let last = cron["status"]["lastScheduleTime"]
         .as_str()
         .unwrap_or("never");
@@ -215,7 +215,7 @@ fn overlapping(reader: &Reader<'_>, cron: &Value) -> Outcome {
     let is_due = Schedule::parse(cron.text("spec.schedule"))
         .is_ok_and(|schedule| is_overdue(reader, cron, &schedule, 0));
     let what = match cron.text("spec.concurrencyPolicy") {
-        "Forbid" if is_due => format!(
+        "Forbid" if is_due => text!(
             "skips its runs: {} is still running after {age} s, and concurrencyPolicy is Forbid; set activeDeadlineSeconds to end Jobs that hang",
             title(Kind::Job, oldest.name())
         ),
@@ -223,10 +223,9 @@ fn overlapping(reader: &Reader<'_>, cron: &Value) -> Outcome {
             if !cron.has("status.lastSuccessfulTime")
                 && reader.event(cron, &["SuccessfulDelete"]).is_some() =>
         {
-            "never completes: with concurrencyPolicy Replace, each run ends the one before"
-                .to_owned()
+            "never completes: with concurrencyPolicy Replace, each run ends the one before".into()
         }
-        _ if active.len() > 1 => format!(
+        _ if active.len() > 1 => text!(
             "has {} overlapping Jobs ({}): they run longer than its interval, and concurrencyPolicy allows that",
             active.len(),
             join(active.iter().map(|job| job.name()))
@@ -246,7 +245,7 @@ fn missed(reader: &Reader<'_>, cron: &Value) -> Outcome {
         Err(error) => {
             return Ok(Some(finding(
                 cron,
-                &format!("has an invalid schedule: {error}"),
+                format!("has an invalid schedule: {error}"),
             )));
         }
     };
@@ -265,7 +264,7 @@ fn missed(reader: &Reader<'_>, cron: &Value) -> Outcome {
             }
             (None, None) => "the controller has not created its Job".to_owned(),
         };
-        let own = || finding(cron, &format!("has missed a run: {why}")).event(warning);
+        let own = || finding(cron, format!("has missed a run: {why}")).event(warning);
         return Ok(Some(
             cluster::missing(reader, cluster::CONTROLLERS).unwrap_or_else(own),
         ));

@@ -6,15 +6,17 @@ use serde_json::Value;
 use super::logs;
 use crate::foreign::{self, Origin};
 use crate::json::Json;
+use crate::text::{Text, text};
 
 /// A clause that names crun, if the Pod runs on it and a line of its log shows one of its differences.
-pub(super) fn in_log(pod: &Value, lines: &[&str]) -> Option<String> {
+pub(super) fn in_log(pod: &Value, lines: &[&str]) -> Option<Text> {
     let remedy = remedy(pod)?;
     lines.iter().rev().find_map(|line| {
         let (_, difference) = foreign::recognize(Origin::Crun, line)?;
         let quote = logs::quoting(":", line);
-        Some(format!(
-            "; the Pod runs on crun, {difference}{quote}; {remedy}"
+        Some(text!(
+            "; the Pod runs on crun, {difference}{}; {remedy}",
+            quote
         ))
     })
 }

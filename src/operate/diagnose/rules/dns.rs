@@ -11,7 +11,7 @@ use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::pod_title;
+use crate::text::{pod_title, text};
 
 const SERVICE_DOMAIN: &str = ".svc.cluster.local";
 /// Cluster DNS by default in k3s and in kubeadm, which copied manifests carry along.
@@ -124,7 +124,7 @@ fn own_nameservers(reader: &Reader<'_>, pod: &Value) -> Outcome {
     {
         return Err(reader.mark_unchecked(format!("the nameserver {listed} of Pod {name}")));
     }
-    let cause = format!(
+    let cause = text!(
         "{} resolves names at {listed}, which looks like the address of a Service, but no Service has it",
         pod_title(name)
     );

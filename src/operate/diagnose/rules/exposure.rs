@@ -8,6 +8,7 @@ use crate::json::{Json, has_labels};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::text;
 
 fn selects_pods(service: &Value, workload: &Value) -> bool {
     service::has_selector(service)
@@ -104,7 +105,7 @@ fn broken_route(reader: &Reader<'_>, namespace: &str, own: &[&Value]) -> Option<
         match examine(reader, kind, object) {
             Some(finding) if backends.iter().all(is_own) => return Some(finding),
             // The fault may lie with another backend.
-            Some(finding) => reader.doubt(format!(
+            Some(finding) => reader.doubt(text!(
                 "{kind} {}, which routes to it, fails: {}",
                 object.name(),
                 finding.cause

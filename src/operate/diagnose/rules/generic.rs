@@ -9,7 +9,7 @@ use crate::json::{Json, event_time};
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::title;
+use crate::text::{text, title};
 
 /// Sampan repeats the event of a lasting problem every 30 minutes.
 const RECENT_SECONDS: i64 = 31 * 60;
@@ -112,7 +112,7 @@ pub(super) fn explain(reader: &Reader<'_>, kind: Kind, object: &Value) -> Outcom
     let finding = |what: &str| {
         Finding::about(
             Layer::Controller,
-            format!("{} {what}", title(kind, name)),
+            text!("{} {what}", title(kind, name)),
             kind,
             object,
         )

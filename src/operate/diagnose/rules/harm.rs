@@ -21,7 +21,7 @@ use crate::report::Finding;
 const INTERRUPTED: [i64; 2] = [129, 130];
 
 /// Sets the severity of a finding about `subject`, which is `None` for the cluster itself.
-pub(super) fn judge(reader: &Reader<'_>, subject: Option<&Subject>, finding: &mut Finding) {
+pub(super) fn judge<T>(reader: &Reader<'_>, subject: Option<&Subject>, finding: &mut Finding<T>) {
     let is_asked = subject.is_some() && subject == reader.subject;
     let reader = &reader.detached();
     let is_idle = |subject| !is_used(reader, subject, finding, is_asked).unwrap_or(true);
@@ -50,10 +50,10 @@ fn object_of<'a>(reader: &Reader<'a>, subject: &Subject) -> Result<&'a Value, Mi
 }
 
 /// Whether an app, its data or the cluster depends on the object. `is_asked` means that the user has named it.
-fn is_used(
+fn is_used<T>(
     reader: &Reader<'_>,
     subject: &Subject,
-    finding: &Finding,
+    finding: &Finding<T>,
     is_asked: bool,
 ) -> Result<bool, MissingFact> {
     let object = || object_of(reader, subject);

@@ -7,7 +7,8 @@ use crate::foreign::{self, Origin};
 use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Need, Outcome, Reader, Rule};
-use crate::report::{Finding, Layer, ROLLOUT_SECONDS, message_of, private};
+use crate::report::{Finding, Layer, ROLLOUT_SECONDS, message_of};
+use crate::text::{private, text};
 
 const RELEASED: [Kind; 6] = [
     Kind::Deployment,
@@ -34,7 +35,7 @@ fn not_installed(reader: &Reader<'_>, chart: &Value) -> Outcome {
         ready.filter(|one| one.int("observedGeneration") >= chart.int("metadata.generation"))
     else {
         let own = || {
-            finding(format!(
+            finding(text!(
                 "The Helm controller has not acted on HelmChart {name} as it is now"
             ))
             .grace(i64::MAX)
@@ -46,10 +47,10 @@ fn not_installed(reader: &Reader<'_>, chart: &Value) -> Outcome {
     };
     if current["status"] != "True" {
         let message = message_of(current);
-        let mut cause = format!(
+        let mut cause = text!(
             "HelmChart {name} is not installed: {}",
             if message.is_empty() {
-                current.text("reason").to_owned()
+                current.text("reason").into()
             } else {
                 // Helm's errors quote values, which may come from a Secret.
                 private(message)

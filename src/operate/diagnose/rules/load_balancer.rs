@@ -10,6 +10,7 @@ use crate::json::{Json, event_time};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
+use crate::text::text;
 
 /// The reasons of the events about a pool address that is assigned and cannot work.
 const DEAD_ADDRESS: [&str; 3] = ["AddressInUse", "NoCommonNode", "AnnounceFailed"];
@@ -25,20 +26,24 @@ pub(super) fn no_address(reader: &Reader<'_>, service: &Value) -> Outcome {
         .into_iter()
         .find(|one| one["type"] == "Warning");
     let why = match (warning, service["spec"]["loadBalancerClass"].as_str()) {
-        (Some(event), _) if event["reason"] == "PortConflict" => format!(
+        (Some(event), _) if event["reason"] == "PortConflict" => text!(
             "{}; give the Service another port, make it a ClusterIP behind an Ingress, or give it an address of its own from --lb-pool",
             event.text("message")
         ),
-        (Some(event), _) => event.text("message").to_owned(),
+        (Some(event), _) => event.text("message").into(),
         (None, Some(class)) if !class.starts_with("sampan.io/") => {
-            format!("no controller serves its loadBalancerClass {class}")
+            text!("no controller serves its loadBalancerClass {class}")
         }
         _ => match cluster::missing(reader, "servicelb-controller") {
             Some(stopped) => stopped.cause,
-            None => "no load balancer has given it one".to_owned(),
+            None => "no load balancer has given it one".into(),
         },
     };
-    let cause = format!("Service {} has no external address: {why}", service.name());
+    let cause = text!(
+        "Service {} has no external address: {}",
+        service.name(),
+        why
+    );
     let finding = Finding::about(Layer::Service, cause, Kind::Service, service);
     Ok(Some(
         finding.with("status.loadBalancer is empty").event(warning),

@@ -11,34 +11,34 @@ use crate::foreign::{self, Origin, Sign};
 use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
-use crate::report::{Finding, Layer, private};
-use crate::text::{offer, own, pod_title};
+use crate::report::{Finding, Layer};
+use crate::text::{Text, offer, own, pod_title, private, text};
 
 const MAX_QUOTED_CHARS: usize = 240;
 /// The words in a variable's name are no longer.
 const MAX_NAME_PART: usize = 14;
 
-pub(super) fn quoted(line: &str) -> String {
+pub(super) fn quoted(line: &str) -> Text {
     let start: String = line.trim().chars().take(MAX_QUOTED_CHARS).collect();
     private(&format!("\"{start}\""))
 }
 
 /// A clause that ends with the line, for a cause that reads well without it. `lead` starts with a separator.
-pub(super) fn quoting(lead: &str, line: &str) -> String {
-    private(&format!("{lead} {}", quoted(line)))
+pub(super) fn quoting(lead: &str, line: &str) -> Text {
+    private(&format!("{lead} {}", quoted(line).words()))
 }
 
 /// An error whose end may hold a Secret's value, which becomes private: a CSI driver's words, or an expanded `subPathExpr`.
-pub(super) fn shielded(error: &str) -> String {
+pub(super) fn shielded(error: &str) -> Text {
     let Some(start) = [" desc = ", " SubPath `"]
         .iter()
         .filter_map(|mark| error.find(mark))
         .min()
     else {
-        return error.to_owned();
+        return error.into();
     };
     let known = foreign::recognize(Origin::Mount, error).map(|(_, why)| format!(": {why}"));
-    format!(
+    text!(
         "{} {}{}",
         &error[..start],
         private(&error[start + 1..]),
@@ -102,14 +102,13 @@ pub(super) fn explain(
                 account,
                 namespace
             );
-            rbac::near_miss(reader, (namespace, account), line).or_else(|| {
-                Some(format!(
-                    "bind a Role or ClusterRole that allows it to the ServiceAccount {account}"
-                ))
-            })
+            let remedy = rbac::near_miss(reader, (namespace, account), line).unwrap_or_else(|| {
+                format!("bind a Role or ClusterRole that allows it to the ServiceAccount {account}")
+            });
+            Some(remedy.into())
         }
         Sign::WrongArchitecture => log.node().map(|node| {
-            format!(
+            text!(
                 "node {} is {}, and the image is {}",
                 node.name(),
                 node.text("status.nodeInfo.architecture"),
@@ -117,22 +116,22 @@ pub(super) fn explain(
             )
         }),
         Sign::PrivilegedPort => {
-            Some("use a higher port, or add the capability NET_BIND_SERVICE".to_owned())
+            Some("use a higher port, or add the capability NET_BIND_SERVICE".into())
         }
         Sign::PermissionDenied => Some(log.permissions()),
-        Sign::ReadOnly => log.read_only(),
+        Sign::ReadOnly => log.read_only().map(Text::from),
         Sign::NoSpace => log
             .mount()
-            .map(|(mount, _)| format!("that path is on volume {}", mount.text("name"))),
+            .map(|(mount, _)| text!("that path is on volume {}", mount.text("name"))),
         Sign::NameNotResolved => log.unresolved(),
-        Sign::CannotConnect => log.unreachable(),
+        Sign::CannotConnect => log.unreachable().map(Text::from),
         _ => None,
     };
     finding.listing.is_symptom = false;
-    finding.cause += &format!("; {explanation}{}", quoting(":", line));
+    finding.cause += &text!("; {explanation}{}", quoting(":", line));
     finding
         .cause
-        .extend(detail.map(|detail| format!("; {detail}")));
+        .extend(detail.map(|detail| text!("; {}", detail)));
     if sign == Sign::CannotConnect || line.to_lowercase().contains("certificate") {
         finding
             .cause
@@ -182,16 +181,16 @@ pub(super) fn bypassed_dns(reader: &Reader<'_>, pod: &Value) -> Outcome {
     if !is_bypassed || reader.subject.is_none() || super::pod::is_finished(pod) {
         return Ok(None);
     }
-    let why = format!(
+    let why = text!(
         "{} has hostNetwork without dnsPolicy: ClusterFirstWithHostNet, so it cannot resolve",
         pod_title(pod.name())
     );
-    reader.note(format!("{why} the names of Services"));
+    reader.note(text!("{} the names of Services", why));
     for container in pod.list("spec.containers") {
         let log = LogLine::new(reader, pod, container, "");
         for (service, host, port) in log.services() {
             if host.contains(".svc") && !pod.has("spec.hostAliases") {
-                let finding = Finding::about(Layer::Dns, format!("{why} {host}"), Kind::Pod, pod);
+                let finding = Finding::about(Layer::Dns, text!("{} {host}", why), Kind::Pod, pod);
                 return Ok(Some(finding.with(format!(
                     "the variables or arguments of container {} name that Service",
                     container.text("name")
@@ -199,7 +198,7 @@ pub(super) fn bypassed_dns(reader: &Reader<'_>, pod: &Value) -> Outcome {
             }
             // The LAN may know a short name too.
             if port.is_some() && host.starts_with(service.name()) {
-                reader.doubt(format!("{why} {host} as a Service"));
+                reader.doubt(text!("{} {host} as a Service", why));
             }
         }
     }
@@ -302,7 +301,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
         longest.or(only).copied()
     }
 
-    fn permissions(&self) -> String {
+    fn permissions(&self) -> Text {
         let users = [self.container, &self.pod["spec"]]
             .map(|one| one.at("securityContext.runAsUser").as_i64());
         let user = users[0]
@@ -319,7 +318,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
             false => user,
         };
         let Some((mount, volume)) = self.mount() else {
-            return format!("it runs as {user}");
+            return text!("it runs as {user}");
         };
         if let Some(advice) = self.compose_permissions(mount, volume, &user, users[0].or(users[1]))
         {
@@ -336,7 +335,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
         } else {
             "set securityContext.fsGroup, or change the owner of its files"
         };
-        format!(
+        text!(
             "volume {} at {} is not accessible to {user}: {remedy}",
             mount.text("name"),
             mount.text("mountPath")
@@ -350,7 +349,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
         volume: &Value,
         user: &str,
         id: Option<i64>,
-    ) -> Option<String> {
+    ) -> Option<Text> {
         project_of(self.pod)?;
         let service = self.pod["metadata"]["labels"][keys::COMPOSE_SERVICE].as_str()?;
         let source = match volume["persistentVolumeClaim"]["claimName"].as_str() {
@@ -370,7 +369,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
             || mount["readOnly"] == true
             || self.container.has("securityContext.capabilities.drop")
         {
-            return Some(format!(
+            return Some(text!(
                 "{user} has no access to {source}: allow it there, or set {} for service {service}",
                 own("`user:`")
             ));
@@ -393,7 +392,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
                 command!(chown.then(" $(", id.in_project(project)); "{}", path)
             }
         };
-        Some(format!(
+        Some(text!(
             "{user} cannot write to {source}. Run {}",
             offer(command)
         ))
@@ -470,7 +469,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
     }
 
     /// `POD.SERVICE` resolves only if the Pod has that subdomain.
-    fn wrong_subdomain(&self) -> Option<String> {
+    fn wrong_subdomain(&self) -> Option<Text> {
         endpoints(self.line).find_map(|(host, _)| {
             let mut labels = host.split('.');
             let (name, service) = (labels.next()?, labels.next()?);
@@ -478,11 +477,11 @@ impl<'r, 'a> LogLine<'r, 'a> {
             let actual = pods.find(|one| one.name() == name)?.text("spec.subdomain");
             let mut services = self.reader.list_detail(Kind::Service, self.pod.namespace()).iter();
             let is_service = service != self.pod.namespace() && services.any(|one| one.name() == service);
-            (is_service && actual != service).then(|| format!("the subdomain of {}, which a StatefulSet takes from its serviceName, is {actual:?} and not {service:?}", pod_title(name)))
+            (is_service && actual != service).then(|| text!("the subdomain of {}, which a StatefulSet takes from its serviceName, is {actual:?} and not {service:?}", pod_title(name)))
         })
     }
 
-    fn unresolved(&self) -> Option<String> {
+    fn unresolved(&self) -> Option<Text> {
         if let Some(detail) = self.wrong_subdomain() {
             return Some(detail);
         }
@@ -493,7 +492,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
                 true => "if that is a Service's name: ",
                 false => "",
             };
-            return Some(format!(
+            return Some(text!(
                 "{condition}its dnsPolicy bypasses cluster DNS; with hostNetwork it must be ClusterFirstWithHostNet"
             ));
         }
@@ -505,7 +504,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
                     one.message
                 )
             });
-            return Some(format!(
+            return Some(text!(
                 "no existing Service is named in its log or in the container's settings{}",
                 upstream.unwrap_or_default()
             ));
@@ -514,9 +513,9 @@ impl<'r, 'a> LogLine<'r, 'a> {
         let written = host.split('.').nth(1).unwrap_or(self.pod.namespace());
         match written == namespace {
             true => (service.text("spec.clusterIP") == "None").then(|| {
-                format!("the headless Service {name} resolves only while it has a ready Pod")
+                text!("the headless Service {name} resolves only while it has a ready Pod")
             }),
-            false => Some(format!(
+            false => Some(text!(
                 "Service {name} is in namespace {namespace}, so its name is {name}.{namespace}"
             )),
         }
@@ -533,7 +532,7 @@ impl<'r, 'a> LogLine<'r, 'a> {
             port.filter(|port| is_proxied && ports.iter().all(|one| one["port"] != *port))
         {
             let offered = join(ports.iter().map(|one| one.int("port")));
-            let cause = format!(
+            let cause = text!(
                 "{} connects to port {port} of Service {}, which has only port {offered}",
                 pod_title(self.pod.name()),
                 service.name()

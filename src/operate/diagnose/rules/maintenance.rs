@@ -66,7 +66,7 @@ impl Maintenance<'_> {
         let is_of_apps = !problem.affects.is_empty() && problem.affects.iter().all(is_stopped);
         let is_outage = problem.severity == Severity::Critical
             && ![Layer::Api, Layer::Store, Layer::Node].contains(&problem.layer);
-        let reason = show(&stored(self.reason));
+        let reason = stored(self.reason).show();
         // A claim's cause has it from the volume, and a Pod's from an Event.
         let is_quoted =
             problem.detail.contains(&reason) || problem.detail.contains(&show(self.reason));

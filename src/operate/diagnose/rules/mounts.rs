@@ -12,7 +12,7 @@ use crate::foreign::{self, Origin};
 use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::Reader;
-use crate::text::pod_title;
+use crate::text::{Text, pod_title, text};
 
 /// Where well-known images keep their data.
 const DATA_DIRECTORIES: [(&str, &str); 6] = [
@@ -102,14 +102,14 @@ pub(super) fn missing_sub_path(
     reader: &Reader<'_>,
     pod: &Value,
     container: &Value,
-) -> Option<String> {
+) -> Option<Text> {
     mounts(pod, container).into_iter().find_map(|(mount, volume)| {
         // With `items`, a subPath may name a directory of files.
         let has_items = volume.has("configMap.items") || volume.has("secret.items");
         let source = source_of(mount, volume).filter(|one| !one.key.is_empty() && !has_items)?;
         let (object, Source { kind, name, key }) = (source.object(reader, pod)?, source);
         (object["data"][key].is_null() && object["binaryData"][key].is_null()).then(|| {
-            format!(
+            text!(
                 "the subPath {key} is no key of {kind} {name}, so {} is an empty directory; its keys: {}",
                 mount.text("mountPath"),
                 keys_of(object)
@@ -124,7 +124,7 @@ pub(super) fn hidden_file(
     pod: &Value,
     container: &Value,
     log: &[&str],
-) -> Option<String> {
+) -> Option<Text> {
     let line = log
         .iter()
         .rev()
@@ -147,7 +147,7 @@ pub(super) fn hidden_file(
     let Some(source) = source_of(mount, volume) else {
         // On a volume for data, a file that is not there yet is the application's own matter.
         return (path == "/app" || is_in(&PROGRAM_DIRECTORIES))
-            .then(|| format!("volume {name} at {path} may hide a file that the image has there"));
+            .then(|| text!("volume {name} at {path} may hide a file that the image has there"));
     };
     let object = source.object(reader, pod)?;
     let has_items = volume.has("configMap.items") || volume.has("secret.items");
@@ -157,10 +157,14 @@ pub(super) fn hidden_file(
     let keys = keys_of(object);
     Some(
         match is_in(&PROGRAM_DIRECTORIES) || is_in(&["/etc", "/app"]) {
-            true => format!(
-                "volume {name} at {path} hides what the image has there, and has only {keys}: mount single files with subPath, or correct the key"
+            true => text!(
+                "volume {name} at {path} hides what the image has there, and has only {}: mount single files with subPath, or correct the key",
+                keys
             ),
-            false => format!("volume {name} at {path} lacks that file, and has only {keys}"),
+            false => text!(
+                "volume {name} at {path} lacks that file, and has only {}",
+                keys
+            ),
         },
     )
 }
@@ -247,7 +251,7 @@ pub(super) fn volatile_data(pod: &Value, container: &Value) -> Option<String> {
     ))
 }
 
-pub(super) fn unmounted_claim(pod: &Value) -> Option<String> {
+pub(super) fn unmounted_claim(pod: &Value) -> Option<Text> {
     let is_mounted = |volume: &Value| {
         let mut uses = super::container::specs(pod).flat_map(|one| {
             one.list("volumeMounts")
@@ -260,7 +264,7 @@ pub(super) fn unmounted_claim(pod: &Value) -> Option<String> {
         .list("spec.volumes")
         .iter()
         .find(|one| one.has("persistentVolumeClaim") && !is_mounted(one))?;
-    Some(format!(
+    Some(text!(
         "no container of {} mounts the claim {}, so nothing is stored in it",
         pod_title(pod.name()),
         volume.text("persistentVolumeClaim.claimName")

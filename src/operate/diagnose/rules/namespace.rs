@@ -8,6 +8,7 @@ use crate::json::{Json, join, plain};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
+use crate::text::{Text, text};
 
 pub(super) const NAMESPACE: &[Rule] = &[
     (Layer::Controller, terminating),
@@ -37,7 +38,7 @@ fn terminating(reader: &Reader<'_>, namespace: &Value) -> Outcome {
     if namespace.holds(OBSTACLES[0]).is_some() {
         let mut services = reader.list_detail(Kind::APIService, "").iter();
         if let Some(mut finding) = services.find_map(|one| examine(reader, Kind::APIService, one)) {
-            finding.cause = format!("{stuck}: {}", finding.cause);
+            finding.cause = text!("{stuck}: {}", finding.cause);
             return Ok(Some(finding.condition(conditions.first().copied())));
         }
     }
@@ -77,7 +78,7 @@ fn terminating(reader: &Reader<'_>, namespace: &Value) -> Outcome {
             .find_map(|one| finalizers(kind, one).ok()?);
         finding
             .cause
-            .extend(held.map(|held| format!("; {}", held.cause)));
+            .extend(held.map(|held| text!("; {}", held.cause)));
     }
     Ok(Some(
         conditions
@@ -105,14 +106,13 @@ fn unavailable(reader: &Reader<'_>, api: &Value) -> Outcome {
     }
     let (condition, reference) = (api.condition("Available"), api.at("spec.service"));
     let (namespace, name) = (reference.text("namespace"), reference.text("name"));
-    let mut why = condition
-        .map_or("it has not been checked yet", |one| one.text("message"))
-        .to_owned();
+    let mut why =
+        Text::from(condition.map_or("it has not been checked yet", |one| one.text("message")));
     let mut next = kubectl("describe", Kind::APIService, api);
     if reference.is_object() {
         match reader.get(Kind::Service, namespace, name)? {
             None => {
-                why = format!("its Service {namespace}/{name} does not exist");
+                why = text!("its Service {namespace}/{name} does not exist");
                 next = kubectl("delete", Kind::APIService, api)
                     .comment("if its application was uninstalled");
             }
@@ -122,9 +122,10 @@ fn unavailable(reader: &Reader<'_>, api: &Value) -> Outcome {
             }
         }
     }
-    let cause = format!(
-        "APIService {} is unavailable, which breaks discovery and the deletion of namespaces: {why}",
-        api.name()
+    let cause = text!(
+        "APIService {} is unavailable, which breaks discovery and the deletion of namespaces: {}",
+        api.name(),
+        why
     );
     Ok(Some(
         Finding::new(Layer::Api, cause, next)

@@ -17,7 +17,7 @@ use crate::kind::Kind;
 use crate::problems::{DISK_CHECK, INGRESS_PORTS_CHECK, MOUNTS_CHECK, check_key};
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
-use crate::text::{offer, stored};
+use crate::text::{Text, offer, stored, text};
 
 pub(super) const DISK_USAGE: &str = "sudo du -xh --max-depth=4 / | sort -h | tail -20";
 /// Kubelets renew their Lease four times in its duration, which is at least this long.
@@ -72,7 +72,7 @@ pub(super) fn check_there(node: &str) -> Command {
     command!("sudo sampan check   # on node {}", node)
 }
 
-fn finding(node: &Value, cause: String) -> Finding {
+fn finding(node: &Value, cause: impl Into<Text>) -> Finding {
     Finding::new(Layer::Node, cause, check_there(node.name()))
 }
 
@@ -183,7 +183,7 @@ fn no_pod_range(reader: &Reader<'_>, node: &Value) -> Outcome {
         && others.any(|other| other.has("spec.podCIDR"));
     Ok((event.is_some() || is_left_out).then(|| {
         let name = node.name();
-        let cause = format!("Node {name} has no Pod range, as the cluster's range is used up: free one with {} for a node that is gone; more nodes need a cluster with a wider --cluster-cidr", offer(reader.typed("kubectl delete node NAME")));
+        let cause = text!("Node {name} has no Pod range, as the cluster's range is used up: free one with {} for a node that is gone; more nodes need a cluster with a wider --cluster-cidr", offer(reader.typed("kubectl delete node NAME")));
         Finding::new(Layer::Node, cause, "kubectl get nodes -o custom-columns=NAME:.metadata.name,RANGE:.spec.podCIDR")
             .keyed(down_key(name))
             .condition(ready)
@@ -390,11 +390,11 @@ pub(super) fn disk_full(reader: &Reader<'_>, node: &Value) -> Outcome {
     let is_local = local.is_some_and(|local| local.name.as_deref() == Some(name));
     let consumers = consumers(summary).into_iter();
     let consumers = consumers.map(|(bytes, what)| format!("{what} ({})", size(bytes)));
-    let mut cause = format!("The disk of node {name} is full, or was in the last minutes");
+    let mut cause = text!("The disk of node {name} is full, or was in the last minutes");
     if let Some([size]) =
         check_results(node).find_map(|result| checks::REPLACED_DATA.find(result.message))
     {
-        cause += &format!("; {}", stored(&checks::REPLACED_DATA.format([&size])));
+        cause += &text!("; {}", stored(&checks::REPLACED_DATA.format([&size])));
     }
     if capacity > 0 {
         cause += &format!("; it holds {}", join(consumers));
@@ -476,7 +476,7 @@ fn crosses_uplink(node: &Value, other: &Value) -> bool {
 pub(super) fn broken_path(reader: &Reader<'_>, node: &Value) -> Outcome {
     let fault = path_fault(reader, node, |other| !crosses_uplink(node, other))?;
     Ok(fault.map(|fault| {
-        let cause = format!(
+        let cause = text!(
             "The pod network of node {} is broken: {}",
             node.name(),
             stored(fault)
@@ -492,7 +492,7 @@ pub(super) fn no_path_to_site(reader: &Reader<'_>, node: &Value) -> Outcome {
     let fault = path_fault(reader, node, |other| crosses_uplink(node, other))?;
     Ok(fault.map(|fault| {
         let name = node.name();
-        let cause = format!(
+        let cause = text!(
             "Node {name} has no Pod traffic with another site: {}",
             stored(fault)
         );
@@ -511,12 +511,12 @@ fn problems(node: &Value) -> impl Iterator<Item = CheckResult<'_>> {
     check_results(node).filter(|result| result.severity == Severity::Error)
 }
 
-pub(super) fn describe(result: CheckResult<'_>) -> String {
-    format!("{}: {}", result.check, stored(result.message))
+pub(super) fn describe(result: CheckResult<'_>) -> Text {
+    text!("{}: {}", result.check, stored(result.message))
 }
 
-fn unfit(node: &Value, problem: &str, condition: Option<&Value>) -> Finding {
-    let cause = format!("Node {} cannot run Pods properly: {problem}", node.name());
+fn unfit(node: &Value, problem: &Text, condition: Option<&Value>) -> Finding {
+    let cause = text!("Node {} cannot run Pods properly: {}", node.name(), problem);
     finding(node, cause).condition(condition)
 }
 
@@ -550,7 +550,7 @@ fn failed_checks(_: &Reader<'_>, node: &Value) -> Outcome {
 pub(super) fn doubt_by_checks(reader: &Reader<'_>, node: &Value, checks: &[&str]) {
     let results = check_results(node).filter(|one| checks.contains(&one.check));
     for result in results.filter(|_| reader.has_target()) {
-        reader.doubt(format!(
+        reader.doubt(text!(
             "node {} reports: {}",
             node.name(),
             stored(result.message)
@@ -564,7 +564,7 @@ pub(super) fn other_problems(reader: &Reader<'_>, node: &Value) -> Outcome {
         return Ok(None);
     };
     let (name, check) = (node.name(), problem.check);
-    reader.note(format!("node {name} has a problem: {}", describe(problem)));
+    reader.note(text!("node {name} has a problem: {}", describe(problem)));
     Err(reader.mark_unchecked(format!(
         "the effect of the failed check of node {name} ({check})"
     )))

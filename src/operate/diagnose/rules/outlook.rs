@@ -22,7 +22,7 @@ use crate::kind::{Kind, SUBJECTS, Subject, WORKLOADS};
 use crate::problems::MOUNTS_CHECK;
 use crate::reader::Reader;
 use crate::report::{Diagnosis, Finding, Layer};
-use crate::text::stored;
+use crate::text::{stored, text};
 
 const DAY: i64 = 86_400;
 /// A backup is overdue after its interval and half as much again, but at least this much more.
@@ -120,7 +120,7 @@ impl<'a> Outlook<'_, 'a> {
                 let finding = match result.severity {
                     Severity::Error => node::failed_check(one, result),
                     Severity::Warning => {
-                        let cause = format!("Node {name}: {}", node::describe(result));
+                        let cause = text!("Node {name}: {}", node::describe(result));
                         let finding = Finding::new(Layer::Node, cause, node::check_there(name))
                             .keyed(node::result_key(name, result));
                         match result.check {

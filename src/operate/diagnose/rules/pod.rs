@@ -16,8 +16,8 @@ use crate::foreign::Sign;
 use crate::json::{Json, event_time, join};
 use crate::kind::Kind;
 use crate::reader::{Check, Need, Outcome, Reader, Rule};
-use crate::report::{Finding, Layer, QUICK_SECONDS, private};
-use crate::text::pod_title;
+use crate::report::{Finding, Layer, QUICK_SECONDS};
+use crate::text::{Text, pod_title, private, text};
 
 pub(super) const EVICTIONS: EventField = ("reason", "Evicted");
 const MOUNT_FAILURES: [&str; 3] = ["FailedMount", "FailedAttachVolume", "FailedMapVolume"];
@@ -118,7 +118,7 @@ pub(super) fn on_node(reader: &Reader<'_>, pod: &Value, check: Check) -> Outcome
         return Ok(None);
     }
     let Some(node) = reader.get(Kind::Node, "", name)? else {
-        let cause = format!(
+        let cause = text!(
             "{} is bound to node {name}, which does not exist",
             pod_title(pod.name())
         );
@@ -193,7 +193,7 @@ fn evicted(reader: &Reader<'_>, pod: &Value) -> Outcome {
         "Evicted" => (Layer::Node, "was evicted from"),
         _ => (Layer::Node, "was rejected or stopped by"),
     };
-    let cause = format!("{} {verb} node {node_name}: {message}", pod_title(name));
+    let cause = text!("{} {verb} node {node_name}: {message}", pod_title(name));
     Ok(Some(Finding::new(layer, cause, describe(pod)).with(status)))
 }
 
@@ -212,7 +212,7 @@ fn terminating(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let (name, late) = (pod.name(), reader.age(pod, "metadata.deletionTimestamp"));
     let finding = match late.unwrap_or_default() {
         late @ ..=0 => {
-            let cause = format!(
+            let cause = text!(
                 "{} is deleted, and its containers have {} s left to stop",
                 pod_title(name),
                 -late
@@ -220,7 +220,7 @@ fn terminating(reader: &Reader<'_>, pod: &Value) -> Outcome {
             Finding::new(Layer::Container, cause, describe(pod))
         }
         late => {
-            let cause = format!(
+            let cause = text!(
                 "{} is deleted, but its kubelet is {late} s late in removing it",
                 pod_title(name)
             );
@@ -281,7 +281,7 @@ fn missing_volume_source(reader: &Reader<'_>, pod: &Value) -> Outcome {
         };
         let mut keys = source.list("items").iter().map(|item| item.text("key"));
         let problem = match object {
-            None => format!(
+            None => text!(
                 "does not exist{}",
                 reader.elsewhere(kind, pod.namespace(), name)
             ),
@@ -289,15 +289,16 @@ fn missing_volume_source(reader: &Reader<'_>, pod: &Value) -> Outcome {
                 match keys.find(|key| {
                     object["data"][key].is_null() && object["binaryData"][key].is_null()
                 }) {
-                    Some(key) => format!("has no key {key}; its keys: {}", keys_of(object)),
+                    Some(key) => text!("has no key {key}; its keys: {}", keys_of(object)),
                     None => continue,
                 }
             }
         };
         let name = Untrusted::new(name);
-        let cause = format!(
-            "{kind} {name}, which {} mounts, {problem}",
-            pod_title(pod.name())
+        let cause = text!(
+            "{kind} {name}, which {} mounts, {}",
+            pod_title(pod.name()),
+            problem
         );
         let next = command!(
             "kubectl get {} -n {}",
@@ -311,7 +312,7 @@ fn missing_volume_source(reader: &Reader<'_>, pod: &Value) -> Outcome {
 }
 
 /// The keys of a ConfigMap or Secret.
-pub(super) fn keys_of(object: &Value) -> String {
+pub(super) fn keys_of(object: &Value) -> Text {
     let maps = ["data", "binaryData"]
         .into_iter()
         .filter_map(|field| object[field].as_object());
@@ -366,20 +367,20 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
     if reader.facts.now - event_time(event) <= MOUNT_RETRY_SECONDS
         && super::maintenance::is_released(reader, pod, event)
     {
-        let cause = format!("{} starts again after maintenance", pod_title(pod.name()));
+        let cause = text!("{} starts again after maintenance", pod_title(pod.name()));
         return Finding::new(Layer::Storage, cause, describe(pod)).grace(i64::MAX);
     }
     let message = event.text("message");
     let error = MOUNT_FAILED.find(message).map_or("", |[_, error]| error);
     if let Some([signer, reason]) = CERTIFICATE_PENDING.find(error.trim_matches(['[', ']'])) {
-        let cause = format!(
+        let cause = text!(
             "{} waits for a certificate from signer {signer}: {reason}",
             pod_title(pod.name())
         );
         return Finding::new(Layer::Config, cause, certificate_requests(pod)).event(Some(event));
     }
     if TRUST_BUNDLE_MISSING.is_in(error) {
-        let cause = format!(
+        let cause = text!(
             "{} waits for a trust bundle: {error}",
             pod_title(pod.name())
         );
@@ -398,9 +399,10 @@ fn unmountable(reader: &Reader<'_>, pod: &Value, event: &Value) -> Finding {
         Layer::Storage
     };
     let why = logs::shielded(message);
-    let cause = format!(
-        "A volume of {} cannot be mounted: {why}",
-        pod_title(pod.name())
+    let cause = text!(
+        "A volume of {} cannot be mounted: {}",
+        pod_title(pod.name()),
+        why
     );
     let Some(path) = missing_directory(message) else {
         return Finding::new(layer, cause, describe(pod)).event(Some(event));
@@ -431,7 +433,7 @@ fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
         .chain(of_sandbox);
     Ok(messages.find_map(|message| RUNTIME_LACKS.find(message)).map(|[runtime, feature, needed]| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
-        let cause = format!("{} requests {feature}, which needs at least {needed}; node {node} has {runtime}", pod_title(name));
+        let cause = text!("{} requests {feature}, which needs at least {needed}; node {node} has {runtime}", pod_title(name));
         let next = command!("sudo sampan upgrade --runtime RELEASE   # on node {}, with a release that carries containerd", node);
         Finding::new(Layer::Node, cause, next)
     }))
@@ -441,7 +443,7 @@ fn outdated_runtime(reader: &Reader<'_>, pod: &Value) -> Outcome {
 fn impossible_limit(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let slip = awaits_sandbox(pod).then(|| units::of_memory_limits(pod));
     Ok(slip.flatten().map(|slip| {
-        let cause = format!("{} cannot start: {slip}", pod_title(pod.name()));
+        let cause = text!("{} cannot start: {slip}", pod_title(pod.name()));
         Finding::new(Layer::Config, cause, describe(pod))
             .with(format!("phase {}", pod.text("status.phase")))
             .event(reader.event(pod, &["FailedCreatePodSandBox"]))
@@ -456,7 +458,7 @@ fn sandbox(reader: &Reader<'_>, pod: &Value) -> Outcome {
     ];
     Ok(setup_failure(reader, pod, &reasons).map(|event| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
-        let cause = format!(
+        let cause = text!(
             "Node {node} cannot set up {}: {}",
             pod_title(name),
             event.text("message")
@@ -486,10 +488,10 @@ fn not_ready(reader: &Reader<'_>, pod: &Value) -> Outcome {
     };
     let (ended, running) = (in_state("terminated"), in_state("running"));
     let (layer, cause) = match gates.find(|gate| pod.holds(gate).is_none()) {
-        _ if is_finished(pod) => (Layer::Container, format!("{} has failed", pod_title(name))),
+        _ if is_finished(pod) => (Layer::Container, text!("{} has failed", pod_title(name))),
         _ if !ended.is_empty() && !running.is_empty() => (
             Layer::Container,
-            format!(
+            text!(
                 "{} does not complete: container {} has ended, but {} keeps running; a sidecar belongs in initContainers, with restartPolicy: Always",
                 pod_title(name),
                 join(ended),
@@ -498,14 +500,14 @@ fn not_ready(reader: &Reader<'_>, pod: &Value) -> Outcome {
         ),
         Some(gate) => (
             Layer::Probe,
-            format!(
+            text!(
                 "{} is not ready: nothing has set its readiness gate {gate}",
                 pod_title(name)
             ),
         ),
         None => (
             Layer::Probe,
-            format!("{} runs but is not ready yet", pod_title(name)),
+            text!("{} runs but is not ready yet", pod_title(name)),
         ),
     };
     let mut finding = Finding::new(layer, cause, describe(pod));

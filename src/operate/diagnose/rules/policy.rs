@@ -16,7 +16,7 @@ use crate::json::{Json, join};
 use crate::kind::Kind;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::{offer, pod_title};
+use crate::text::{Text, offer, pod_title, text};
 
 fn labels(object: &Value) -> &LabelMap {
     static NONE: std::sync::LazyLock<LabelMap> = std::sync::LazyLock::new(LabelMap::new);
@@ -155,7 +155,7 @@ fn denied(
     pod: &Value,
     isolation: &Isolation,
     direction: Direction,
-    cause: String,
+    cause: impl Into<Text>,
 ) -> Outcome {
     let (name, namespace) = (pod.name(), pod.namespace());
     let metrics = node::metrics(reader, pod.text("spec.nodeName")).unwrap_or_default();
@@ -197,7 +197,7 @@ pub(super) fn dns_denied(reader: &Reader<'_>, pod: &Value) -> Outcome {
     )? {
         return Ok(None);
     }
-    let cause = format!(
+    let cause = text!(
         "NetworkPolicy {} blocks {} from cluster DNS: no egress rule allows UDP port 53 to k8s-app=kube-dns in kube-system",
         join(isolation.names()),
         pod_title(pod.name())
@@ -227,7 +227,7 @@ pub(super) fn client_blocked(reader: &Reader<'_>, client: &Value, object: &Value
             ] {
                 let isolation = isolation(reader, isolated, direction)?;
                 if !allows_pod(reader, &isolation, port, other)? {
-                    let cause = format!(
+                    let cause = text!(
                         "NetworkPolicy {} in namespace {} blocks {} from Service {}: no {} rule allows it {} port {}",
                         join(isolation.names()),
                         isolated.namespace(),
@@ -330,7 +330,7 @@ fn any_port_blocked(reader: &Reader<'_>, object: &Value) -> Outcome {
                     "NetworkPolicy {names} decides which clients may connect"
                 ));
                 if !isolation.allows_all(port) {
-                    reader.mark_unchecked(format!("whether NetworkPolicy {names} admits your client (it admits only some; try {} on the client's Pod)", offer(reader.typed("sampan why"))));
+                    reader.mark_unchecked(text!("whether NetworkPolicy {names} admits your client (it admits only some; try {} on the client's Pod)", offer(reader.typed("sampan why"))));
                 }
                 continue;
             };

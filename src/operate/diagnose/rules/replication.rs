@@ -11,7 +11,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::stored;
+use crate::text::{stored, text};
 
 pub(super) fn unavailable(reader: &Reader<'_>, claim: &Value) -> Outcome {
     with_health(reader, claim, Health::Unavailable, "unavailable")
@@ -37,7 +37,7 @@ fn with_health(reader: &Reader<'_>, claim: &Value, health: Health, adjective: &s
         return Ok(None);
     };
 
-    let cause = format!(
+    let cause = text!(
         "The replicated volume of claim {} is {}: {}",
         claim.name(),
         adjective,

@@ -16,8 +16,8 @@ use crate::kind::Kind;
 use crate::probe::{Exchange, Probe, Reply, Response};
 use crate::problems::INGRESS_PORTS_CHECK;
 use crate::reader::{MissingFact, Need, Outcome, Reader};
-use crate::report::{Finding, Layer, private};
-use crate::text::{pod_title, title};
+use crate::report::{Finding, Layer};
+use crate::text::{Text, pod_title, private, text, title};
 use crate::url::Url;
 
 const MAX_ROUTES: usize = 8;
@@ -140,7 +140,7 @@ pub fn is_remote(address: IpAddr) -> bool {
 }
 
 impl Trial<'_, '_> {
-    fn title(&self) -> String {
+    fn title(&self) -> Text {
         title(self.kind, self.object.name())
     }
 
@@ -149,7 +149,7 @@ impl Trial<'_, '_> {
         [Kind::Service, Kind::Pod].contains(&self.kind)
     }
 
-    fn finding(&self, cause: String) -> Finding {
+    fn finding(&self, cause: impl Into<Text>) -> Finding {
         let layer = if self.is_direct() {
             Layer::Service
         } else {
@@ -197,7 +197,7 @@ impl Trial<'_, '_> {
             };
             let judged = self.judge(&url, via, &exchange)?;
             if let Some(mut finding) = judged {
-                finding.evidence.insert(0, evidence);
+                finding.evidence.insert(0, evidence.into());
                 return Ok(Some(finding));
             }
             reader.note(evidence);
@@ -253,7 +253,7 @@ impl Trial<'_, '_> {
             false => "check its redirects and rewrites, and the application's base URL",
         };
         let chain: Vec<String> = visited.iter().chain([next]).map(Url::to_string).collect();
-        let cause = format!("{} is in a redirect loop at {next}: {hint}", self.title());
+        let cause = text!("{} is in a redirect loop at {next}: {hint}", self.title());
         self.finding(cause)
             .with(format!("redirects: {}", chain.join(" → ")))
     }
@@ -291,7 +291,7 @@ impl Trial<'_, '_> {
             return Ok(None);
         }
         if exchange.is_routed && service::is_pool_address(self.reader, address) {
-            let cause = format!(
+            let cause = text!(
                 "The address {address} of {} is outside of the nodes' network, so other machines reach it only if their router has a route for it: choose --lb-pool from the LAN's subnet",
                 self.title()
             );
@@ -314,27 +314,30 @@ impl Trial<'_, '_> {
                         .reader
                         .mark_unchecked(format!("{url} at {via} ({why})")));
                 }
-                format!("{title} is not served at {via}: {why}")
+                text!("{} is not served at {via}: {why}", title)
             }
             Reply::Refused => return self.unreachable(via, exchange, "the connection is refused"),
             Reply::Unreachable(why) => return self.unreachable(via, exchange, why),
             Reply::TlsFailed(why) if self.is_direct() => {
-                format!("{title} does not speak TLS at {via}; try http:// ({why})")
+                text!("{} does not speak TLS at {via}; try http:// ({why})", title)
             }
-            Reply::TlsFailed(why) => format!(
-                "The TLS handshake for {} of {title} fails at {via}: {why}",
-                url.host
+            Reply::TlsFailed(why) => text!(
+                "The TLS handshake for {} of {} fails at {via}: {why}",
+                url.host,
+                title
             ),
-            Reply::Silent(seconds) => format!(
-                "{title} accepts the connection for {url}, but its backend does not respond within {seconds} s"
+            Reply::Silent(seconds) => text!(
+                "{} accepts the connection for {url}, but its backend does not respond within {seconds} s",
+                title
             ),
             Reply::NotHttp if url.is_tls && self.reader.url.is_none() => {
                 return Err(self.reader.mark_unchecked(format!(
                     "the response for {url} (it may need a client certificate)"
                 )));
             }
-            Reply::NotHttp => format!(
-                "{title} does not speak plain HTTP at {via}: it expects TLS or another protocol"
+            Reply::NotHttp => text!(
+                "{} does not speak plain HTTP at {via}: it expects TLS or another protocol",
+                title
             ),
             Reply::Connected | Reply::Response(_) => {
                 // A broken backend comes first: a browser can click through a warning.
@@ -408,7 +411,7 @@ impl Trial<'_, '_> {
         } else {
             "no node serves that address, or another machine has it".to_owned()
         };
-        let cause = format!("{} cannot be reached at {via}: {why}; {hint}", self.title());
+        let cause = text!("{} cannot be reached at {via}: {why}; {hint}", self.title());
         Ok(Some(self.finding(cause)))
     }
 
@@ -495,7 +498,7 @@ impl Trial<'_, '_> {
         if let Some(site) = pod::no_path_to_site(self.reader, pod)
             && status == 502
         {
-            let cause = format!(
+            let cause = text!(
                 "{} responds to {url} with 502, and {} is at a site that this ingress may not reach. {}",
                 self.title(),
                 pod_title(pod.name()),
@@ -520,8 +523,9 @@ impl Trial<'_, '_> {
             }
             _ => return Ok(None),
         };
-        let cause = format!(
-            "{title} responds to {url} with {status}, and port {port} of its backend Service {name} {why}"
+        let cause = text!(
+            "{} responds to {url} with {status}, and port {port} of its backend Service {name} {why}",
+            title
         );
         Ok(Some(self.finding(cause)))
     }
@@ -533,7 +537,7 @@ impl Trial<'_, '_> {
             return Ok(None);
         };
         Ok(self.backend_status(pod, port, false)?.filter(|status| *status < 400).map(|_| {
-            self.finding(format!(
+            self.finding(text!(
                 "{} passes the path {} on to Service {}, whose application responds with 404 there but serves /: strip the prefix with a rewrite or a stripPrefix Middleware, or set the application's base path",
                 self.title(),
                 url.path,
@@ -586,32 +590,32 @@ impl Trial<'_, '_> {
         let why = match (status, page) {
             (..400 | 401 | 405..=420 | 422..500, _) => return Ok(None),
             (..500, _) if is_guess && self.is_direct() => return Ok(None),
-            (..500, _) if is_guess => return Err(self.reader.mark_unchecked(format!("a request that {title} is meant for ({url} gives {status})"))),
-            (400 | 421, _) if is_logged() => "the application rejects the request".to_owned(),
-            (_, Some((_, explanation))) => explanation.to_owned(),
+            (..500, _) if is_guess => return Err(self.reader.mark_unchecked(text!("a request that {} is meant for ({url} gives {status})", title))),
+            (400 | 421, _) if is_logged() => "the application rejects the request".into(),
+            (_, Some((_, explanation))) => explanation.into(),
             (404, _) if is_from_proxy && url.is_tls != self.route.is_tls => {
-                format!("it is served only over {}", if self.route.is_tls { "HTTPS" } else { "plain HTTP" })
+                text!("it is served only over {}", if self.route.is_tls { "HTTPS" } else { "plain HTTP" })
             }
-            (404, _) if is_from_proxy => "the ingress has no route for this request; check its entry points and conditions".to_owned(),
+            (404, _) if is_from_proxy => "the ingress has no route for this request; check its entry points and conditions".into(),
             (403, _) if is_from_proxy && self.reader.has_target() => {
                 let source = exchange.source.map(|source| format!(" ({source})"));
-                format!("an IP allow-list or forward auth denies this machine{}", source.unwrap_or_default())
+                text!("an IP allow-list or forward auth denies this machine{}", source.unwrap_or_default())
             }
             (403 | 404, _) if !is_typed => {
                 return Err(self.reader.mark_unchecked(format!("whether the application means to respond to {url} with {status}")));
             }
-            (400 | 421, _) => "the application rejects the request; check its allowed hosts and trusted proxies".to_owned(),
+            (400 | 421, _) => "the application rejects the request; check its allowed hosts and trusted proxies".into(),
             (502 | 504, _) if is_from_proxy && let Some(targets) = self.outside_targets() => {
-format!("its backend outside the cluster, {targets}, is unreachable or speaks another protocol")
+text!("its backend outside the cluster, {targets}, is unreachable or speaks another protocol")
 }
-(502, _) if is_from_proxy => "the ingress gets no valid response from the backend, or from its forward auth service".to_owned(),
-            (503, _) if is_from_proxy => "the ingress has no usable backend for it, or its forward auth service is down".to_owned(),
-            (504, _) if is_from_proxy => "the backend does not respond in time".to_owned(),
-            (508, _) => "the backend leads back to the ingress".to_owned(),
-            _ if is_from_proxy => "a filter of the route fails, such as forward auth whose service cannot be reached".to_owned(),
-            _ => format!("the application itself sends that error{}", private(&format!(" ({})", response.body))),
+(502, _) if is_from_proxy => "the ingress gets no valid response from the backend, or from its forward auth service".into(),
+            (503, _) if is_from_proxy => "the ingress has no usable backend for it, or its forward auth service is down".into(),
+            (504, _) if is_from_proxy => "the backend does not respond in time".into(),
+            (508, _) => "the backend leads back to the ingress".into(),
+            _ if is_from_proxy => "a filter of the route fails, such as forward auth whose service cannot be reached".into(),
+            _ => text!("the application itself sends that error{}", private(&format!(" ({})", response.body))),
         };
-        let finding = self.finding(format!("{title} responds to {url} with {status}: {why}"));
+        let finding = self.finding(text!("{} responds to {url} with {status}: {}", title, why));
         Ok(Some(
             match self.backend().ok().flatten().filter(|_| !is_from_proxy) {
                 Some((_, pod, port)) => container::with_log(self.reader, pod, port, finding),

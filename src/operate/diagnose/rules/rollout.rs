@@ -9,7 +9,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::Reader;
 use crate::report::Finding;
-use crate::text::pod_title;
+use crate::text::{Text, pod_title, text};
 
 /// Whether no old Pod is stopped before a new one is ready. A percentage rounds down.
 fn surges_first(deployment: &Value) -> bool {
@@ -46,7 +46,7 @@ fn held(reader: &Reader<'_>, new: &Value, old: &Value, finding: &Finding) -> Opt
         let is_locked = finding
             .evidence
             .iter()
-            .any(|line| logs::sign(line) == Some(Sign::Locked));
+            .any(|line| logs::sign(&line.words()) == Some(Sign::Locked));
         let is_attached = pod::is_pending(new)
             && new.at("spec.nodeName") != old.at("spec.nodeName")
             && reader.event(new, &["FailedAttachVolume"]).is_some();
@@ -77,11 +77,12 @@ fn held(reader: &Reader<'_>, new: &Value, old: &Value, finding: &Finding) -> Opt
     })
 }
 
-fn recreate(deployment: &Value, what: &str, mut finding: Finding) -> Finding {
+fn recreate(deployment: &Value, what: &Text, mut finding: Finding) -> Finding {
     finding.listing.grace = None;
-    finding.cause = format!(
-        "The rolling update of Deployment {} is deadlocked: {what}, and is stopped only once the new Pod is ready; use the strategy Recreate, or maxUnavailable: 1. {}",
+    finding.cause = text!(
+        "The rolling update of Deployment {} is deadlocked: {}, and is stopped only once the new Pod is ready; use the strategy Recreate, or maxUnavailable: 1. {}",
         deployment.name(),
+        what,
         finding.cause
     );
     finding.next = kubectl("patch", Kind::Deployment, deployment)
@@ -108,7 +109,7 @@ pub(super) fn deadlock(
         .iter()
         .filter(|old| old.is_ready() && !old.is_deleting() && old.controller() != new.controller());
     let what = older.find_map(|old| {
-        Some(format!(
+        Some(text!(
             "its old {} holds {}",
             pod_title(old.name()),
             held(reader, new, old, &finding)?
@@ -132,7 +133,7 @@ pub(super) fn outdated_pod(set: &Value, pods: &[&Value], mut finding: Finding) -
             && revision != set.text("status.updateRevision")
     };
     if let Some(pod) = pods.iter().find(is_outdated) {
-        finding.cause = format!(
+        finding.cause = text!(
             "{} still has an older template of StatefulSet {}, which does not replace a Pod that is not ready: delete the Pod to apply the current one. {}",
             pod_title(name),
             set.name(),

@@ -9,7 +9,7 @@ use crate::json::{Json, join, plain, selects};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
-use crate::text::pod_title;
+use crate::text::{Argument, pod_title, text};
 
 const HPA: Kind = Kind::HorizontalPodAutoscaler;
 const PDB: Kind = Kind::PodDisruptionBudget;
@@ -142,15 +142,16 @@ fn covers(budget: &Value, pod: &Value) -> bool {
         && selects(budget.at("spec.selector"), pod.at("metadata.labels"))
 }
 
-fn blocks(budget: &Value, what: &str) -> Finding {
+fn blocks(budget: &Value, what: impl Argument) -> Finding {
     let limit = ["minAvailable", "maxUnavailable"]
         .into_iter()
         .find(|key| budget["spec"].has(key));
     let limit = limit.map(|key| format!("{key} is {}, and ", plain(&budget["spec"][key])));
-    let cause = format!(
-        "{PDB} {} in namespace {} blocks {what}: {}{} of {} Pods are healthy, so none may be evicted",
+    let cause = text!(
+        "{PDB} {} in namespace {} blocks {}: {}{} of {} Pods are healthy, so none may be evicted",
         budget.name(),
         budget.namespace(),
+        what,
         limit.unwrap_or_default(),
         budget.int("status.currentHealthy"),
         budget.int("status.expectedPods")
@@ -183,7 +184,7 @@ pub(super) fn blocked_drain(reader: &Reader<'_>, node: &Value) -> Option<Finding
             pods.find(|pod| pod.text("spec.nodeName") == node.name() && covers(budget, pod))?;
         Some(blocks(
             budget,
-            &format!(
+            &text!(
                 "the drain of the cordoned node {} at {}",
                 node.name(),
                 pod_title(pod.name())

@@ -14,7 +14,7 @@ use crate::json::{Json, join, pairs, plain};
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer, QUICK_SECONDS};
-use crate::text::pod_title;
+use crate::text::{pod_title, text};
 
 /// What a rejection means for this Pod, and the next command.
 fn explain(
@@ -59,7 +59,7 @@ pub(super) fn unschedulable(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let gates = pod.list("spec.schedulingGates");
     if !gates.is_empty() {
         let gates = join(gates.iter().map(|gate| gate.text("name")));
-        let cause = format!(
+        let cause = text!(
             "{} is held back by the scheduling gate {gates}",
             pod_title(name)
         );
@@ -79,7 +79,7 @@ pub(super) fn unschedulable(reader: &Reader<'_>, pod: &Value) -> Outcome {
         .iter()
         .filter_map(|one| explain(reader, pod, nodes, *one))
         .collect();
-    let mut cause = format!("No node can take {}: {summary}", pod_title(name));
+    let mut cause = text!("No node can take {}: {summary}", pod_title(name));
     for (detail, _) in explained.iter().filter(|one| !one.0.is_empty()) {
         cause += &format!("; {detail}");
     }
@@ -119,14 +119,14 @@ pub(super) fn not_processed(reader: &Reader<'_>, pod: &Value) -> Outcome {
         .unwrap_or_default();
     let finding = if !["", "default-scheduler"].contains(&scheduler) {
         let scheduler = Untrusted::new(scheduler);
-        let cause = format!(
+        let cause = text!(
             "{} asks for the scheduler {scheduler}, which has not looked at it",
             pod_title(name)
         );
         Finding::about(Layer::Scheduler, cause, Kind::Pod, pod)
     } else {
         cluster::missing(reader, cluster::SCHEDULER).unwrap_or_else(|| {
-            let cause = format!("The scheduler has not looked at {} yet", pod_title(name));
+            let cause = text!("The scheduler has not looked at {} yet", pod_title(name));
             Finding::new(
                 Layer::Scheduler,
                 cause,
@@ -143,7 +143,7 @@ pub(super) fn not_processed(reader: &Reader<'_>, pod: &Value) -> Outcome {
 pub(super) fn misplaced(_: &Reader<'_>, pod: &Value) -> Outcome {
     Ok(pod.holds(MISPLACED_CONDITION).map(|condition| {
         let (name, node) = (pod.name(), pod.text("spec.nodeName"));
-        let cause = format!(
+        let cause = text!(
             "{} is on the remote node {node} by accident, and the main site cannot reach it there",
             pod_title(name)
         );

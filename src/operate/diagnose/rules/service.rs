@@ -21,7 +21,7 @@ use crate::kind::Kind;
 use crate::probe::{Exchange, Probe, Reply};
 use crate::reader::{MissingFact, Need, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer};
-use crate::text::pod_title;
+use crate::text::{pod_title, text};
 use crate::web::USUAL_PORTS;
 
 const MAX_PROBED_PODS: usize = 3;
@@ -263,7 +263,7 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
         "labels of Pods in {namespace} with these keys: {}",
         join(near)
     ));
-    let mut cause = format!(
+    let mut cause = text!(
         "The selector {} of Service {} matches no Pod",
         pairs(selector),
         service.name()
@@ -294,7 +294,7 @@ fn selects_nothing(reader: &Reader<'_>, service: &Value) -> Outcome {
         .iter()
         .max_by_key(|pod| (matching(pod), pod.name().starts_with(service.name())))
     {
-        cause += &format!(
+        cause += &text!(
             "; {} has {}",
             pod_title(closest.name()),
             pairs(closest.at("metadata.labels"))
@@ -325,7 +325,7 @@ fn reachable_pods<'a>(reader: &Reader<'a>, service: &Value) -> Result<Vec<&'a Va
         let Ok(Some(finding)) = cut_off(reader, pod) else {
             return true;
         };
-        reader.note(format!("Pod {} is cut off: {}", pod.name(), finding.cause));
+        reader.note(text!("Pod {} is cut off: {}", pod.name(), finding.cause));
         false
     });
     Ok(pods)
@@ -586,7 +586,7 @@ fn port_faults(reader: &Reader<'_>, service: &Value) -> Result<PortFaults, Missi
                 }
                 _ => continue,
             };
-            let cause = format!(
+            let cause = text!(
                 "Service {} sends port {} to targetPort {}, but {} {problem}",
                 service.name(),
                 port.int("port"),
@@ -691,7 +691,7 @@ fn foreign_pods(reader: &Reader<'_>, service: &Value) -> Outcome {
             || "give them different labels".to_owned(),
             |(key, value)| format!("add {key}={} to the selector", plain(value)),
         );
-        let cause = format!(
+        let cause = text!(
             "The {selector} matches not only the Pods of {meant}, but also {} of {workload}, which refuses connections on targetPort {}, so some connections fail: {remedy}",
             pod_title(pod.name()),
             plain(&port["targetPort"])

@@ -8,7 +8,7 @@ use crate::json::Json;
 use crate::kind::Kind;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::pod_title;
+use crate::text::{Text, pod_title, text};
 
 /// A ConfigMap or Secret that was written after the container had read it, and whether what it read has surely changed.
 fn outdated(reader: &Reader<'_>, pod: &Value, container: &Value) -> Option<(String, bool)> {
@@ -46,14 +46,14 @@ fn outdated(reader: &Reader<'_>, pod: &Value, container: &Value) -> Option<(Stri
 }
 
 /// What is suspect even if the container works.
-fn mistakes(reader: &Reader<'_>, pod: &Value, container: &Value) -> Vec<String> {
+fn mistakes(reader: &Reader<'_>, pod: &Value, container: &Value) -> Vec<Text> {
     let all = [
-        environment::stray_whitespace(reader, pod, container),
-        environment::forward_reference(container),
-        units::of_container(container),
+        environment::stray_whitespace(reader, pod, container).map(Text::from),
+        environment::forward_reference(container).map(Text::from),
+        units::of_container(container).map(Text::from),
         mounts::missing_sub_path(reader, pod, container),
-        mounts::file_as_directory(reader, pod, container),
-        outdated(reader, pod, container).map(|(text, _)| text),
+        mounts::file_as_directory(reader, pod, container).map(Text::from),
+        outdated(reader, pod, container).map(|(text, _)| text.into()),
     ];
     all.into_iter().flatten().collect()
 }
@@ -68,21 +68,24 @@ pub(super) fn add(
     mut finding: Finding,
 ) -> Finding {
     let mut supported = Vec::from_iter(mounts::hidden_file(reader, pod, container, log));
-    supported.extend(environment::service_link(reader, pod, container, log));
+    supported.extend(environment::service_link(reader, pod, container, log).map(Text::from));
     finding.listing.is_symptom &= supported.is_empty();
     let mut possible = mistakes(reader, pod, container);
-    possible.extend(environment::wrong_encoding(reader, pod, container));
-    possible.extend(environment::shell_syntax(container));
-    possible.extend(environment::unsplit_command(container));
-    possible.extend(mounts::windows_script(reader, pod, container));
+    let others = [
+        environment::wrong_encoding(reader, pod, container),
+        environment::shell_syntax(container),
+        environment::unsplit_command(container),
+        mounts::windows_script(reader, pod, container),
+    ];
+    possible.extend(others.into_iter().flatten().map(Text::from));
     for text in &supported {
-        finding.cause += &format!("; {text}");
+        finding.cause += &text!("; {}", text);
     }
     for text in possible {
         if is_explained {
             finding.evidence.push(text);
         } else {
-            finding.cause += &format!("; a likely cause: {text}");
+            finding.cause += &text!("; a likely cause: {}", text);
         }
     }
     finding
@@ -97,10 +100,10 @@ pub(super) fn cast_doubt(reader: &Reader<'_>, pod: &Value) {
     for container in pod.list("spec.containers") {
         let mut all = mistakes(reader, pod, container);
         if pod.text("spec.restartPolicy") == "Always" {
-            all.extend(mounts::volatile_data(pod, container));
+            all.extend(mounts::volatile_data(pod, container).map(Text::from));
         }
         for text in all {
-            reader.doubt(format!("in container {}, {text}", container.text("name")));
+            reader.doubt(text!("in container {}, {}", container.text("name"), text));
         }
     }
     if let Some(text) = mounts::unmounted_claim(pod) {
@@ -115,7 +118,7 @@ pub(super) fn of_running_pod(reader: &Reader<'_>, pod: &Value) -> Outcome {
     }
     Ok(pod.list("spec.containers").iter().find_map(|container| {
         let (text, _) = outdated(reader, pod, container).filter(|(_, is_certain)| *is_certain)?;
-        let cause = format!(
+        let cause = text!(
             "Container {} of {} runs with outdated configuration: {text}",
             container.text("name"),
             pod_title(pod.name())

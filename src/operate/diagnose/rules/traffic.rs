@@ -11,7 +11,7 @@ use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::pod_title;
+use crate::text::{Text, pod_title, text};
 
 /// A report that has missed two repeats is of a node that has restarted or is down.
 const STALE_SECONDS: i64 = 2 * REPEAT_INTERVAL.as_secs() as i64 + 60;
@@ -62,17 +62,17 @@ pub(super) fn is_refused(reader: &Reader<'_>, pod: &Value, port: i64) -> bool {
 }
 
 /// What visitors get from the backend at `place`, and why.
-fn finding(kind: Kind, route: &Value, report: &Value, place: &str) -> Finding {
+fn finding(kind: Kind, route: &Value, report: &Value, place: &Text) -> Finding {
     let outcome = report.text("message").split_once(" keep failing with ");
     let outcome = outcome.and_then(|(_, rest)| rest.split_once(": "));
     let (status, why) = outcome.unwrap_or(("errors", ""));
     let cause = if has_fault(report, Fault::ForwardAuth) {
         let name = route.name();
-        format!("The login service of {kind} {name} does not answer, so visitors get {status}")
+        text!("The login service of {kind} {name} does not answer, so visitors get {status}")
     } else if has_fault(report, Fault::Abandoned) {
-        format!("Visitors get no response from {place}: {why}")
+        text!("Visitors get no response from {}: {why}", place)
     } else {
-        format!("Visitors get {status} from {place}: {why}")
+        text!("Visitors get {status} from {}: {why}", place)
     };
     let node = report.text("source.host");
     let evidence = format!("reported by node {node}, until a request there succeeds");
@@ -102,13 +102,13 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
                 continue;
             };
             let port = endpoint(report).map_or(0, |endpoint| i64::from(endpoint.port()));
-            let place = format!("port {port} of {}", pod_title(pod.name()));
+            let place = text!("port {port} of {}", pod_title(pod.name()));
             let mut found = finding(kind, route, report, &place);
             if has_fault(report, Fault::Unreachable) {
                 let site = pod::no_path_to_site(reader, pod);
                 found
                     .cause
-                    .extend(site.map(|site| format!(". {}", site.cause)));
+                    .extend(site.map(|site| text!(". {}", site.cause)));
             } else if !has_fault(report, Fault::ForwardAuth) {
                 found = container::with_log(reader, pod, port, found);
             }
@@ -128,7 +128,7 @@ pub(super) fn failing(reader: &Reader<'_>, kind: Kind, route: &Value) -> Outcome
         // Otherwise the report is about a Pod that has gone since.
         if !has_only_pods {
             let address = address_in(report.text("message")).unwrap_or_default();
-            let place = format!("the backend {address} of {kind} {}", route.name());
+            let place = text!("the backend {address} of {kind} {}", route.name());
             return Ok(Some(finding(kind, route, report, &place)));
         }
     }

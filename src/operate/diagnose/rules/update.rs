@@ -12,7 +12,7 @@ use crate::kind::{Kind, Subject};
 use crate::problems::Problem;
 use crate::reader::{Outcome, Reader};
 use crate::report::{Finding, Layer};
-use crate::text::{offer, stored};
+use crate::text::{offer, stored, text};
 
 /// An update that has gone on without a snapshot of this claim, even if the app works.
 pub(super) fn unprotected(reader: &Reader<'_>, claim: &Value) -> Outcome {
@@ -59,7 +59,7 @@ pub(super) fn older_than_data(reader: &Reader<'_>, pod: &Value) -> Outcome {
     let app = App::of(pod);
     let update =
         match app.kind {
-            AppKind::ComposeProject => format!(
+            AppKind::ComposeProject => text!(
                 "run {} with the newer image",
                 offer(reader.typed(
                     command!("sampan compose up").in_project(reader.project(&app.namespace))
@@ -67,17 +67,18 @@ pub(super) fn older_than_data(reader: &Reader<'_>, pod: &Value) -> Outcome {
             ),
             // Its controller replaces no Pod that has never been ready.
             _ if workload.starts_with("statefulset/") => {
-                "set the newer image again and delete this Pod".to_owned()
+                "set the newer image again and delete this Pod".into()
             }
-            _ => "set the newer image again".to_owned(),
+            _ => "set the newer image again".into(),
         };
     let undo = reader.typed(command!("sampan app undo").about(&app.namespace, &app.name));
     let annotate = command!("sampan kubectl annotate {} -n {}", workload, app.namespace);
     let annotate = reader.typed(command!(annotate; "{}={}", keys::START_ON_NEWER_DATA, image));
-    let cause = format!(
-        "{} waits: {}. To go on, {update}; or return to the data from before the update with {}; or start it as it is with {}",
+    let cause = text!(
+        "{} waits: {}. To go on, {}; or return to the data from before the update with {}; or start it as it is with {}",
         workload_of(pod),
         stored(status.text("state.waiting.message")),
+        update,
         offer(&undo),
         offer(annotate)
     );

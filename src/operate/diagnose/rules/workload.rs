@@ -17,7 +17,7 @@ use crate::kind::Kind;
 use crate::problems::Severity;
 use crate::reader::{MissingFact, Outcome, Reader, Rule};
 use crate::report::{Finding, Layer, ROLLOUT_SECONDS};
-use crate::text::title;
+use crate::text::{Text, text, title};
 
 /// The default `backoffLimit`. A Job that allows more failures is in a crash loop beyond these.
 const MAX_RETRIES: i64 = 6;
@@ -196,16 +196,16 @@ impl<'r, 'a> Workload<'r, 'a> {
         )
     }
 
-    fn title(&self) -> String {
+    fn title(&self) -> Text {
         title(self.kind, self.object.name())
     }
 
-    fn controller(&self, cause: String) -> Finding {
+    fn controller(&self, cause: impl Into<Text>) -> Finding {
         Finding::about(Layer::Controller, cause, self.kind, self.object)
     }
 
     /// The controller has work to do: reports it as stopped if it is not running.
-    fn pending_work(&self, cause: String) -> Finding {
+    fn pending_work(&self, cause: impl Into<Text>) -> Finding {
         let missing = cluster::missing(self.reader, CONTROLLERS);
         let finding = match missing {
             Some(finding) => finding.with(cause),
@@ -215,7 +215,7 @@ impl<'r, 'a> Workload<'r, 'a> {
     }
 
     /// Only Deployments report a refusal in their status.
-    fn unless_refused(&self, cause: String) -> String {
+    fn unless_refused(&self, cause: Text) -> Text {
         let others = "a quota, a webhook or Pod Security that refuses its Pods";
         match self.kind {
             Kind::Deployment => cause,
@@ -262,7 +262,7 @@ impl<'r, 'a> Workload<'r, 'a> {
     fn not_processed(&self) -> Outcome {
         let generation = self.object.int("metadata.generation");
         if self.object.int("status.observedGeneration") < generation {
-            let cause = format!(
+            let cause = text!(
                 "The controller has not acted on generation {generation} of {}",
                 self.title()
             );
@@ -322,7 +322,7 @@ impl<'r, 'a> Workload<'r, 'a> {
         if !is_attempt || failures > MAX_RETRIES {
             return finding;
         }
-        finding.cause += &format!("; {} is within its retries", self.title());
+        finding.cause += &text!("; {} is within its retries", self.title());
         finding.intended().with(format!(
             "failures: {failures}; backoffLimit: {}",
             self.object.int("spec.backoffLimit")
@@ -376,7 +376,10 @@ impl<'r, 'a> Workload<'r, 'a> {
         }
 
         let (title, count) = (self.title(), all.len());
-        let cause = format!("{title} was evicted from node {node} ({count} in a day): {message}");
+        let cause = text!(
+            "{} was evicted from node {node} ({count} in a day): {message}",
+            title
+        );
         let finding =
             Finding::about(Layer::Node, cause, self.kind, self.object).with(self.counts());
         Ok(Some(match self.broken_pod()? {
@@ -400,21 +403,26 @@ impl<'r, 'a> Workload<'r, 'a> {
         };
         let updated = object.int(updated);
         if object.at("spec.paused") == true && (updated < desired || self.live() != desired) {
-            let mut finding = self.controller(format!("The rollout of {title} is paused"));
+            let mut finding = self.controller(text!("The rollout of {} is paused", title));
             finding.next = kubectl("rollout resume", self.kind, object);
             return Ok(Some(finding.intended().with(self.counts())));
         }
         let cause = if self.live() < desired {
-            self.unless_refused(format!(
-                "The controller has not created all Pods of {title}"
+            self.unless_refused(text!(
+                "The controller has not created all Pods of {}",
+                title
             ))
         } else if updated < to_update || self.live() > desired {
-            format!(
-                "The rollout of {title} is not complete: {updated} of {desired} Pods are updated"
+            text!(
+                "The rollout of {} is not complete: {updated} of {desired} Pods are updated",
+                title
             )
         } else if object.int(available) < desired {
             let seconds = object.int("spec.minReadySeconds");
-            format!("Not all Pods of {title} count as available yet (minReadySeconds is {seconds})")
+            text!(
+                "Not all Pods of {} count as available yet (minReadySeconds is {seconds})",
+                title
+            )
         } else {
             if self.reader.is_subject(self.kind, object) {
                 self.note_surprises();
@@ -443,10 +451,10 @@ impl<'r, 'a> Workload<'r, 'a> {
                 .map(|pod| scheduling::taints(pod, nodes))
                 .unwrap_or_default();
             if !taints.is_empty() && self.desired() < nodes.len() as i64 {
-                reader.doubt(format!("{title} does not run on every node: {taints}"));
+                reader.doubt(text!("{} does not run on every node: {taints}", title));
             }
         } else if self.desired() == 0 {
-            reader.doubt(format!("{title} is scaled to 0"));
+            reader.doubt(text!("{} is scaled to 0", title));
         } else if let Some(node) = self.only_node() {
             let restart = reader.typed(kubectl("rollout restart", self.kind, self.object));
             reader.note(format!("all {} replicas run on node {node}, and would fail together; to spread them: {restart}", self.live()));
@@ -501,7 +509,7 @@ impl<'r, 'a> Workload<'r, 'a> {
     fn empty(&self) -> Outcome {
         Ok((self.kind == Kind::DaemonSet && self.desired() == 0).then(|| {
             let labels = join(scheduling::required_labels(self.object.at("spec.template")));
-            let cause = format!(
+            let cause = text!(
                 "No node is eligible for {}: each lacks its labels ({labels}) or has a taint that it does not tolerate",
                 self.title()
             );
@@ -517,7 +525,7 @@ impl<'r, 'a> Workload<'r, 'a> {
         else {
             return Ok(None);
         };
-        let mut cause = format!("{} has failed: {}", self.title(), condition.text("message"));
+        let mut cause = text!("{} has failed: {}", self.title(), condition.text("message"));
         if let Some(exit) = self.reader.event(self.object, &[LAST_EXIT]) {
             let message = exit.text("message");
             let code = message
@@ -543,7 +551,7 @@ impl<'r, 'a> Workload<'r, 'a> {
     }
 
     fn idle_job(&self) -> Outcome {
-        let cause = format!(
+        let cause = text!(
             "The controller has neither started a Pod for {} nor finished it",
             self.title()
         );
@@ -556,7 +564,7 @@ fn suspended(_: &Reader<'_>, job: &Value) -> Outcome {
         let next = kubectl("patch", Kind::Job, job).with(r#"-p '{"spec":{"suspend":false}}'"#);
         Finding::new(
             Layer::Controller,
-            format!("{} is suspended", title(Kind::Job, job.name())),
+            text!("{} is suspended", title(Kind::Job, job.name())),
             next,
         )
         .intended()

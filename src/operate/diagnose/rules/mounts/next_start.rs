@@ -14,7 +14,7 @@ use crate::kind::Kind;
 use crate::reader::Reader;
 use crate::report::{Finding, Layer};
 use crate::rules::{backup, container, crun};
-use crate::text::pod_title;
+use crate::text::{pod_title, text};
 
 const OPTIONS_ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 
@@ -45,7 +45,7 @@ pub(in crate::rules) fn of_pod(reader: &Reader<'_>, pod: &Value) -> Option<Findi
             } else {
                 continue;
             };
-            let cause = format!(
+            let cause = text!(
                 "Container {} of {} {problem}",
                 container.text("name"),
                 pod_title(pod.name())

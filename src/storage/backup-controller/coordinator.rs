@@ -10,8 +10,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use sampan_client::{Client, Error, Recorder, Waiter};
 use sampan_data_dir::NEW_BRANCH_FILE;
+use sampan_types::release::NodeLacks;
 use sampan_util::disk;
-use sampan_volumes_backup_core::task::{self, Action, Outcome, Report};
+use sampan_volumes_backup_core::task::{self, Action, Outcome};
 use sampan_volumes_backup_core::update::client::{self, ClientStart, StartNotice, StartResponse};
 use sampan_volumes_backup_core::update::{max_pause, restored, warn_unprotected};
 use sampan_volumes_backup_core::{Volume, names, workloads};
@@ -33,8 +34,8 @@ enum TaskError {
     Api(#[from] Error),
     #[error("node {0} is not ready")]
     NotReady(String),
-    #[error("node {0} runs an older version of Sampan, which cannot do this")]
-    OlderNode(String),
+    #[error(transparent)]
+    NodeLacks(#[from] NodeLacks),
     #[error("{0}")]
     Failed(String),
     #[error("the copy would take over a minute")]
@@ -179,7 +180,7 @@ impl Coordinator {
                 .clone()
                 .run_within(QUERY_TIMEOUT, volume.node.clone(), action);
             let record = match sampan_util::task::spawn("image-record", query).await {
-                Ok(Some(Err(TaskError::NotReady(_) | TaskError::OlderNode(_)))) => continue,
+                Ok(Some(Err(TaskError::NotReady(_)))) => continue,
                 _ if volume.awaits_recovery() && volume.status().error.is_none() => {
                     return Ok(StartResponse::Restoring { restoring: claim });
                 }
@@ -222,9 +223,9 @@ impl Coordinator {
         node: String,
         action: Action,
     ) -> Result<Outcome, TaskError> {
-        let mut posted = Vec::new();
+        let mut posted = None;
         let ended = tokio::time::timeout(limit, self.run(&node, action, &mut posted)).await;
-        for id in posted {
+        if let Some(id) = posted {
             // This cancels a copy that would end after the image has started.
             if let Err(error) = task::remove(&self.client, &node, &id).await {
                 tracing::warn!(%error, node, "cannot remove a volume task");
@@ -233,37 +234,25 @@ impl Coordinator {
         ended.unwrap_or(Err(TaskError::TooSlow))
     }
 
-    /// Returns when the node has ended the task. `posted` gets the IDs of the tasks that have to be removed.
+    /// Returns when the node has ended the task. `posted` gets its ID, because it has to be removed.
     async fn run(
         &self,
         name: &str,
         action: Action,
-        posted: &mut Vec<String>,
+        posted: &mut Option<String>,
     ) -> Result<Outcome, TaskError> {
         let mut changes = Waiter::of::<Node>(&self.client, None, Some(name));
-        self.ready_node(name).await?;
-        // A node reports on all tasks that it understands at once, so the response to a later one shows whether it does.
-        for action in [action, Action::Ping] {
-            posted.push(task::submit(&self.client, name, action, false).await?);
-        }
+        action.require(&self.ready_node(name).await?)?;
+        let id = posted.insert(task::submit(&self.client, name, action, false).await?);
         loop {
             let node = self.ready_node(name).await?;
-            match [&posted[0], &posted[1]].map(|id| task::report(&node, id)) {
-                [
-                    Some(Report {
-                        outcome: Some(outcome),
-                        ..
-                    }),
-                    _,
-                ] => {
-                    return match outcome.error {
-                        Some(error) => Err(TaskError::Failed(error)),
-                        None => Ok(outcome),
-                    };
-                }
-                [None, Some(_)] => return Err(TaskError::OlderNode(name.to_owned())),
-                _ => changes.wait().await,
+            if let Some(outcome) = task::report(&node, id).and_then(|report| report.outcome) {
+                return match outcome.error {
+                    Some(error) => Err(TaskError::Failed(error)),
+                    None => Ok(outcome),
+                };
             }
+            changes.wait().await;
         }
     }
 

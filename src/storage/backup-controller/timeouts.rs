@@ -66,7 +66,7 @@ pub(super) fn ending(
         _ if report.is_some() && outage::is_cut_off(node, all, now) => return None,
         _ if !is_ready(node) => not_ready(name),
         _ if report.is_none() && age > RESPONSE_TIMEOUT => {
-            format!("node {name} does not respond; upgrade it if it runs an older version")
+            format!("node {name} does not respond")
         }
         _ => return None,
     };

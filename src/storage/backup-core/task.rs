@@ -12,6 +12,7 @@ use sampan_message::Untrusted;
 use sampan_types::backup::NewerSnapshot;
 use sampan_types::inventory::DirectoryPosition;
 use sampan_types::keys::{VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
+use sampan_types::release::{self, NodeLacks, Release};
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -21,8 +22,9 @@ use crate::overlap::Overlap;
 use crate::plan::start::MissedSnapshot;
 use crate::random_id;
 use crate::snapshot::Snapshot;
+use crate::update::EMPTY_COPY;
 use crate::update::client::ClientStart;
-use crate::update::record::{ImageRecord, Update};
+use crate::update::record::{ImageRecord, Update, UpdateKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -201,7 +203,7 @@ pub enum Action {
         /// Those whose claims are new. The others are compared only if they are empty, which spares most starts a listing.
         new: Vec<String>,
     },
-    /// Reports the snapshots with data that a project would lack if it started now. Since 0.9.
+    /// Reports the snapshots with data that a project would lack if it started now.
     FindNewerData {
         /// Its static volumes.
         volumes: Vec<String>,
@@ -210,11 +212,11 @@ pub enum Action {
         /// The `NAMESPACE/NAME` of its claims that would get a new, empty volume.
         claims: Vec<String>,
     },
-    /// Lets Pods start on these static volumes, whatever they have lost. Since 0.9.
+    /// Lets Pods start on these static volumes, whatever they have lost.
     AcceptData {
         volumes: Vec<String>,
     },
-    /// Reports how much data these volumes have. Since 0.9.
+    /// Reports how much data these volumes have.
     Measure {
         volumes: Vec<String>,
     },
@@ -320,7 +322,7 @@ pub enum Action {
         volume: String,
         path: PathBuf,
     },
-    /// Takes a snapshot of a project's own files, unless they are unchanged. Since 0.9.
+    /// Takes a snapshot of a project's own files, unless they are unchanged.
     BackUpFiles(FileBackup),
     /// Writes a project's files from their snapshots and their record, except inside the `unrestored` volumes.
     RestoreFiles {
@@ -342,12 +344,25 @@ pub enum Action {
 }
 
 impl Action {
-    /// A task without effect that only nodes since version 0.8 accept.
-    pub fn version_probe() -> Self {
-        Self::CheckStart {
-            volumes: Vec::new(),
-            new: Vec::new(),
+    /// Fails, and names the node, if its release would ignore this task or do only a part of it.
+    pub fn require(&self, node: &Node) -> Result<(), NodeLacks> {
+        // Expires in 0.10: every node then has these.
+        let is_new = match self {
+            Self::FindNewerData { .. }
+            | Self::AcceptData { .. }
+            | Self::Measure { .. }
+            | Self::BackUpFiles(_) => true,
+            // The database would come back without its last commits.
+            Self::Fetch { snapshot, .. } | Self::FetchPart { snapshot, .. } => snapshot.has_logs,
+            Self::FetchUpdate { update, .. } => update == EMPTY_COPY,
+            Self::SnapshotUpdate { update, .. } => update.kind == UpdateKind::Forecast,
+            Self::RestoreFiles { choice, .. } => choice.snapshot.is_some(),
+            _ => false,
+        };
+        if is_new {
+            return release::require(node, Release::new(0, 9));
         }
+        Ok(())
     }
 
     pub fn first_phase(&self) -> &'static str {
@@ -391,19 +406,6 @@ impl Action {
             | Self::CheckArrival { .. } => true,
             _ => false,
         }
-    }
-
-    /// Nodes of version 0.2 ignore the others.
-    pub fn is_known_to_all_versions(&self) -> bool {
-        matches!(
-            self,
-            Self::Ping
-                | Self::Backup { .. }
-                | Self::Fetch { .. }
-                | Self::Install { .. }
-                | Self::Recover { .. }
-                | Self::Retire { .. }
-        )
     }
 
     pub fn volumes(&self) -> &[String] {
@@ -628,6 +630,38 @@ pub fn removal(id: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_task_that_the_previous_release_lacks_names_the_node() -> serde_json::Result<()> {
+        let node = |release: Release| {
+            let info = json!({"kubeletVersion": format!("v1.37.2+sampan{release}.0")});
+            serde_json::from_value::<Node>(
+                json!({"metadata": {"name": "pi"}, "status": {"nodeInfo": info}}),
+            )
+        };
+        let (previous, current) = (node(Release::PREVIOUS)?, node(Release::CURRENT)?);
+        let snapshot = |kind| Action::SnapshotUpdate {
+            volumes: Vec::new(),
+            update: Update {
+                kind,
+                ..Update::default()
+            },
+        };
+        for action in [
+            Action::Measure {
+                volumes: Vec::new(),
+            },
+            snapshot(UpdateKind::Forecast),
+        ] {
+            let refusal = action.require(&previous);
+            assert!(matches!(refusal, Err(NodeLacks::Upgrade { node, .. }) if node == "pi"));
+            assert_eq!(action.require(&current), Ok(()));
+        }
+        for action in [Action::Probe, snapshot(UpdateKind::PendingUndo)] {
+            assert_eq!(action.require(&previous), Ok(()));
+        }
+        Ok(())
+    }
 
     #[test]
     fn the_tasks_and_reports_of_version_0_5_are_read_and_written() -> serde_json::Result<()> {

@@ -5,19 +5,16 @@ use std::path::{Path, PathBuf};
 use sampan_volumes_backup_core::DATA;
 use sampan_volumes_backup_core::plan::database::{check_is_whole, has_sqlite_log};
 use sampan_volumes_backup_core::snapshot::Snapshot;
-use sampan_volumes_backup_core::task::Action;
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::restic::Restic;
 use serde_json::Value;
 
-use crate::{Cluster, Dialog, Tasks};
+use crate::{Cluster, Dialog};
 
-/// Fails if `path` is only a part of a database in the snapshot, or if `node` would restore only a part.
+/// Fails if `path` is only a part of a database in the snapshot.
 pub(crate) async fn check(
     cluster: &Cluster,
-    tasks: &Tasks,
     dialog: &Dialog,
-    node: &str,
     snapshot: &Snapshot,
     path: &str,
 ) -> anyhow::Result<()> {
@@ -28,7 +25,6 @@ pub(crate) async fn check(
     check_is_whole(Path::new(path), &entries)?;
 
     if has_sqlite_log(Path::new(path), &entries) {
-        tasks.run(node, Action::version_probe()).await?;
         dialog.note(&format!(
             "note: {path} is an SQLite database, so its -wal and -shm files go with it"
         ));

@@ -16,7 +16,6 @@ use sampan_volumes_backup_core::{Volume, uses_any};
 use crate::parts::hold::Hold;
 use crate::parts::hold::others::owner;
 use crate::parts::hold::pods::Jobs;
-use crate::parts::tasks::TaskError;
 use crate::parts::users::users_of;
 use crate::{Admin, Cluster};
 
@@ -135,10 +134,10 @@ async fn stop_other_users(
                         .hold_path(hold, &volume, mount.source, reason)
                         .await
                         .with_context(|| cannot_keep(&mount.app))?;
-                    match tasks.sync_with(&volume.node, &volume).await {
-                        Err(TaskError::OlderNode(_)) if mount.pod.is_none() => {}
-                        synced => synced.with_context(|| cannot_keep(&mount.app))?,
-                    }
+                    tasks
+                        .sync_with(&volume.node, &volume)
+                        .await
+                        .with_context(|| cannot_keep(&mount.app))?;
                 }
                 pods.extend(mount.pod);
             }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use sampan_client::nodes::is_ready;
 use sampan_client::{Client, Error, ListParams, Waiter};
 use sampan_message::Untrusted;
-use sampan_types::release::{self, NodeLacks, Release};
+use sampan_types::release::NodeLacks;
 use sampan_volumes_backup_core::plan::source::Source;
 use sampan_volumes_backup_core::task::{self, Action, Damage, Destination, Outcome};
 use sampan_volumes_backup_core::update::record::ImageRecord;
@@ -31,9 +31,7 @@ pub enum TaskError {
     Node(#[from] NodeError),
     #[error(transparent)]
     NodeLacks(#[from] NodeLacks),
-    #[error("node {0} runs an older version of Sampan, which cannot do this")]
-    OlderNode(String),
-    #[error("node {0} does not respond; upgrade it if it runs an older version")]
+    #[error("node {0} does not respond")]
     NoResponse(String),
     #[error("another command has taken over")]
     TakenOver,
@@ -74,27 +72,13 @@ impl Tasks {
         node: &str,
         action: Action,
     ) -> Result<Outcome, TaskError> {
-        let object = ready_node(&self.client, node).await?;
-        match &action {
-            Action::Backup { volumes, .. } => self.publish_pause(volumes).await?,
-            // An older node would restore the database without its last commits.
-            Action::Fetch { snapshot, .. } | Action::FetchPart { snapshot, .. }
-                if snapshot.has_logs =>
-            {
-                release::require(&object, Release::new(0, 9))?;
-            }
-            _ => {}
+        action.require(&ready_node(&self.client, node).await?)?;
+        if let Action::Backup { volumes, .. } = &action {
+            self.publish_pause(volumes).await?;
         }
-        let is_known = action.is_known_to_all_versions();
         let id = task::submit(&self.client, node, action, false).await?;
         *self.awaited.lock() = Some((node.to_owned(), id.clone()));
-        let outcome = async {
-            if !is_known {
-                self.check_is_accepted(node, &id).await?;
-            }
-            self.wait_for_task(node, &id).await
-        }
-        .await;
+        let outcome = self.wait_for_task(node, &id).await;
         task::remove(&self.client, node, &id).await?;
         outcome
     }
@@ -108,18 +92,6 @@ impl Tasks {
                 let pods: Vec<Pod> = self.client.list(volume.claim.namespace(), &all).await?;
                 max_pause.publish(&self.client, &volume, &pods).await?;
             }
-        }
-        Ok(())
-    }
-
-    /// A node reports on all tasks that it understands at once, so the response to a later one settles this.
-    async fn check_is_accepted(&self, node: &str, id: &str) -> Result<(), TaskError> {
-        let ping = task::submit(&self.client, node, Action::Ping, false).await?;
-        let pinged = self.wait_for_task(node, &ping).await;
-        task::remove(&self.client, node, &ping).await?;
-        pinged?;
-        if task::report(&ready_node(&self.client, node).await?, id).is_none() {
-            return Err(TaskError::OlderNode(node.to_owned()));
         }
         Ok(())
     }
@@ -229,7 +201,7 @@ impl Tasks {
             .ok_or(TaskError::NoHistory)
     }
 
-    /// Returns once the node has seen its path holds, and has retired its old directories. Fails for a node that knows no such hold.
+    /// Returns once the node has seen its path holds, and has retired its old directories.
     pub(crate) async fn sync_with(&self, node: &str, volume: &Volume) -> Result<(), TaskError> {
         let action = Action::FindOverlaps {
             volume: volume.name.clone(),

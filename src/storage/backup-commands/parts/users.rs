@@ -74,9 +74,9 @@ async fn overlaps(
             paths: batch,
         };
         match tasks.run(&volume.node, action).await {
-            Err(TaskError::Node(NodeError::NotReady(_)) | TaskError::OlderNode(_)) => {
+            Err(TaskError::Node(NodeError::NotReady(_))) => {
                 dialog.note(&format!(
-                    "note: node {} is down or runs an older version, so an app that uses claim {} through a link goes unnoticed",
+                    "note: node {} is down, so an app that uses claim {} through a link goes unnoticed",
                     volume.node,
                     Title::of(&volume.claim.namespace, &volume.claim.name)
                 ));

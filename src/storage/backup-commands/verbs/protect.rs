@@ -6,13 +6,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use sampan_client::{ObjectKey, Recorder};
 use sampan_message::{Untrusted, command};
-use sampan_types::release::{self, Release};
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::task::{Action, Outcome};
 use sampan_volumes_backup_core::update::record::{Update, UpdateKind};
 use sampan_volumes_backup_core::update::{has_opted_out, max_pause, warn_unprotected};
 
-use crate::parts::node::ready_node;
+use crate::parts::tasks::TaskError;
 use crate::verbs::backup::back_up;
 use crate::{Admin, Cluster, Dialog, Tasks};
 
@@ -28,7 +27,7 @@ pub enum Protection {
     LaterAttempt,
     /// The images return to those from before the last update, and an undo looks past that.
     Rollback,
-    /// A node does not confirm it. Version 0.5 takes none for a retry.
+    /// A node does not confirm it.
     Unknown,
 }
 
@@ -68,7 +67,7 @@ async fn protected_volume(
             command!("sampan backup setup --before-updates=true")
         )
     })?;
-    // This shows that its node is up, and new enough.
+    // This shows that its node is up.
     tasks.image_record(&volume).await?;
     Ok(Some(volume))
 }
@@ -109,15 +108,6 @@ impl Admin {
     ) -> anyhow::Result<Vec<(Vec<ObjectKey>, Outcome)>> {
         let mut forecasts = Vec::new();
         for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
-            // Expires in 0.10: a node of 0.8 takes only local copies, and reports if it cannot.
-            if release::require(
-                &ready_node(&self.cluster.client, node).await?,
-                Release::new(0, 9),
-            )
-            .is_err()
-            {
-                continue;
-            }
             let own = || volumes.iter().filter(|volume| volume.node == *node);
             let action = Action::SnapshotUpdate {
                 volumes: own().map(|volume| volume.name.clone()).collect(),
@@ -126,7 +116,15 @@ impl Admin {
                     ..Update::default()
                 },
             };
-            let outcome = self.tasks.run(node, action).await?;
+            let outcome = match self.tasks.run(node, action).await {
+                Err(TaskError::NodeLacks(lack)) => {
+                    self.dialog.note(&format!(
+                        "note: cannot check the time and space for local copies: {lack}"
+                    ));
+                    continue;
+                }
+                outcome => outcome?,
+            };
             forecasts.push((own().map(|volume| volume.claim.clone()).collect(), outcome));
         }
         Ok(forecasts)

@@ -6,17 +6,14 @@ pub(crate) mod settle;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
 use sampan_types::backup::{NewerSnapshot, Status};
 use sampan_types::keys;
-use sampan_types::release::{self, Release};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::task::Action;
 use sampan_volumes_backup_core::{Volume, annotate, names, random_id};
 use sampan_volumes_backup_repository::config::Config;
 use serde_json::json;
 
-use crate::parts::tasks::TaskError;
 use crate::{Cluster, Tasks};
 
 /// An app must not stay down because its repository is.
@@ -54,10 +51,7 @@ pub async fn check_start(
             tasks.cancel().await;
             anyhow::bail!("the repository has not responded within a minute");
         };
-        let mut found = match checked {
-            Err(TaskError::OlderNode(_)) if !own.iter().any(is_new) => continue,
-            checked => checked?.newer_snapshots,
-        };
+        let mut found = checked?.newer_snapshots;
         for volume in own {
             let missed = found.remove(&volume.name);
             // Also if it is behind already, because the data of its last fresh start is earlier data now.
@@ -92,13 +86,6 @@ async fn covered_directories(
             && volume.hold().is_none()
     });
     Ok(volumes)
-}
-
-/// Whether the node has the tasks that find newer data and measure the present one.
-// Expires in 0.10: every node then has them.
-pub(crate) async fn knows_newer_data(cluster: &Cluster, node: &str) -> anyhow::Result<bool> {
-    let node = cluster.client.get_opt::<Node>(None, node).await?;
-    Ok(node.is_some_and(|node| release::require(&node, Release::new(0, 9)).is_ok()))
 }
 
 /// The annotations of a volume that starts over. Retention goes by the UID, so its snapshots never displace the earlier ones.

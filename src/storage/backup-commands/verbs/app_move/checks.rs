@@ -165,9 +165,6 @@ pub(super) async fn check_destination(
     journey: &Journey<'_>,
     sources: &MovePlan,
 ) -> anyhow::Result<()> {
-    if !journey.single_files.is_empty() {
-        tasks.run(journey.to, Action::version_probe()).await?;
-    }
     let arriving = |volume: &Volume, bytes: u64, may_have_files: bool| ArrivingVolume {
         destination: moving_destination(volume),
         bytes,

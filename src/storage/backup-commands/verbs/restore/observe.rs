@@ -83,7 +83,7 @@ pub(super) async fn observe(
     let mut facts = gather(cluster, tasks, dialog, request, known).await?;
     pins::check_not_emptied(request, &facts)?;
     if request.selection.extent.path.is_none() {
-        facts.sizes = sizes::describe(cluster, tasks, &facts).await?;
+        facts.sizes = sizes::describe(tasks, &facts).await;
     }
     Ok(facts)
 }
@@ -139,11 +139,11 @@ async fn gather(
     let volumes = Vec::from_iter(plan.replace.iter().map(|(volume, _)| volume.clone()));
     facts.dead = dead_nodes(tasks, &plan.replace).await?;
     check_can_hold(cluster, &volumes).await?;
-    for (volume, source) in &plan.replace {
+    for (_, source) in &plan.replace {
         if let Some((snapshot, path)) = source.snapshot().zip(selection.extent.path.as_ref())
             && !selection.is_forced
         {
-            database::check(cluster, tasks, dialog, &volume.node, snapshot, path).await?;
+            database::check(cluster, dialog, snapshot, path).await?;
         }
     }
     (facts.remarks, _) =

@@ -8,8 +8,7 @@ use sampan_volumes_backup_core::plan::source::Source;
 use sampan_volumes_backup_core::task::Action;
 
 use super::steps::Facts;
-use crate::verbs::start::knows_newer_data;
-use crate::{Cluster, Tasks};
+use crate::Tasks;
 
 /// A restore must not wait for a count of millions of files.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,15 +30,11 @@ pub(super) fn amount(bytes: u64) -> String {
 }
 
 /// The end of each claim's line in the question.
-pub(super) async fn describe(
-    cluster: &Cluster,
-    tasks: &Tasks,
-    facts: &Facts,
-) -> anyhow::Result<BTreeMap<ObjectKey, String>> {
+pub(super) async fn describe(tasks: &Tasks, facts: &Facts) -> BTreeMap<ObjectKey, String> {
     let volumes = || facts.replaced.iter().map(|(volume, _)| volume);
     let mut present = BTreeMap::new();
     for node in BTreeSet::from_iter(volumes().map(|volume| &volume.node)) {
-        if facts.dead.contains(node) || !knows_newer_data(cluster, node).await? {
+        if facts.dead.contains(node) {
             continue;
         }
         let own = volumes().filter(|volume| volume.node == *node);
@@ -59,7 +54,7 @@ pub(super) async fn describe(
         let now = now.as_deref().unwrap_or("size unknown");
         lines.insert(volume.claim.clone(), then_and_now(source, now));
     }
-    Ok(lines)
+    lines
 }
 
 /// The trash records no size.

@@ -13,7 +13,8 @@ use sampan_volumes_backup_core::task::{Action, Outcome};
 use sampan_volumes_backup_repository::config::Config;
 use serde_json::Value;
 
-use super::{TIMEOUT, covered_directories, knows_newer_data};
+use super::{TIMEOUT, covered_directories};
+use crate::parts::tasks::TaskError;
 use crate::verbs::restore::sizes::size;
 use crate::verbs::trash::trash;
 use crate::{Admin, Selection};
@@ -114,27 +115,25 @@ pub async fn find_newer_data(
         let key = |name: &str| claim_name(&ObjectKey::new(starting.namespace, name));
         let existing = request.volumes.iter().map(|volume| &*volume.claim.name);
         let directories = Vec::from_iter(existing.chain(request.planned.iter().map(|new| new.0)));
-        let mut outcome = Outcome::default();
-        let mut is_listed = false;
-        if knows_newer_data(&admin.cluster, &node).await? {
-            let action = Action::FindNewerData {
-                volumes: sampan_volumes_backup_core::names(&request.volumes),
-                planned: request.planned.iter().map(|new| new.1.clone()).collect(),
-                claims: request.claims.iter().map(|name| key(name)).collect(),
-            };
-            outcome = query(admin, &node, action).await;
-            let failure = outcome.error.as_ref().or(outcome.obstacles.first());
-            if let Some(failure) = failure {
-                admin.dialog.note(&format!(
-                    "warning: cannot tell whether the backups have newer data than the project: {}",
-                    Untrusted::from_node(failure)
-                ));
-            }
-            is_listed = failure.is_none();
-        } else {
+        let action = Action::FindNewerData {
+            volumes: sampan_volumes_backup_core::names(&request.volumes),
+            planned: request.planned.iter().map(|new| new.1.clone()).collect(),
+            claims: request.claims.iter().map(|name| key(name)).collect(),
+        };
+        let answer = query(admin, &node, action).await;
+        if matches!(answer, Err(TaskError::NodeLacks(_))) {
             let names = directories.iter().map(|name| (*name).to_owned());
             findings.unchecked.extend(names);
         }
+        let mut outcome = answer.unwrap_or_else(|error| Outcome::failed(error.to_string()));
+        let failure = outcome.error.as_ref().or(outcome.obstacles.first());
+        if let Some(failure) = failure {
+            admin.dialog.note(&format!(
+                "warning: cannot tell whether the backups have newer data than the project: {}",
+                Untrusted::from_node(failure)
+            ));
+        }
+        let is_listed = failure.is_none();
 
         for volume in &request.volumes {
             // The app has gone on since, or the node would have said more.
@@ -239,13 +238,14 @@ async fn requests<'a>(
     Ok(requests)
 }
 
-/// Every failure is in the outcome.
-async fn query(admin: &Admin, node: &str, action: Action) -> Outcome {
+async fn query(admin: &Admin, node: &str, action: Action) -> Result<Outcome, TaskError> {
     match tokio::time::timeout(TIMEOUT, admin.tasks.outcome_of(node, action)).await {
-        Ok(outcome) => outcome.unwrap_or_else(|error| Outcome::failed(error.to_string())),
+        Ok(outcome) => outcome,
         Err(_) => {
             admin.tasks.cancel().await;
-            Outcome::failed("the repository has not responded within a minute".to_owned())
+            Ok(Outcome::failed(
+                "the repository has not responded within a minute".to_owned(),
+            ))
         }
     }
 }

@@ -6,7 +6,7 @@ use sampan_client::ObjectKey;
 use sampan_volumes_backup_core::task::Action;
 use sampan_volumes_backup_core::{Volume, names};
 
-use super::knows_newer_data;
+use crate::parts::tasks::TaskError;
 use crate::verbs::restore::{VolumeRestore, restore_pinned};
 use crate::{Admin, Selection};
 
@@ -67,14 +67,13 @@ pub async fn accept_directories(
             && claims.contains(&volume.claim.name.as_str())
     });
     for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
-        if knows_newer_data(&admin.cluster, node).await? {
-            let mut own = volumes.clone();
-            own.retain(|volume| volume.node == *node);
-            let volumes = names(&own);
-            admin
-                .tasks
-                .run(node, Action::AcceptData { volumes })
-                .await?;
+        let mut own = volumes.clone();
+        own.retain(|volume| volume.node == *node);
+        let volumes = names(&own);
+        match admin.tasks.run(node, Action::AcceptData { volumes }).await {
+            // Expires in 0.10: a node of 0.8 keeps no Pod waiting for its data, so there is nothing to accept.
+            Ok(_) | Err(TaskError::NodeLacks(_)) => {}
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(())

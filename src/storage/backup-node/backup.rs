@@ -13,7 +13,7 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::wiped::Remains;
 use sampan_volumes_backup_core::task::{Captured, Outcome};
 use sampan_volumes_backup_repository::restic::{self, Restic};
-use sampan_volumes_backup_repository::{blocking, branch, unless_forbidden};
+use sampan_volumes_backup_repository::{blocking, branch};
 
 use crate::TaskRun;
 use crate::capture::{self, Request};
@@ -93,7 +93,7 @@ impl TaskRun<'_> {
     async fn prepare(&self, name: &str) -> anyhow::Result<PreparedVolume> {
         let volume = self.own_volume(name).await?;
         let key = &volume.claim;
-        let claim = unless_forbidden(self.client.get(key.namespace(), &key.name).await)?;
+        let claim = self.client.get_opt(key.namespace(), &key.name).await?;
         // So that the gate has the present opt-outs and excludes without a server. The node may read only the volumes of its Pods.
         drop(Volume::get(&self.worker.caching_client, name).await);
         let excludes = self.excludes(&volume, content::check_is_present).await?;

@@ -103,20 +103,10 @@ impl UpdateGate {
             }),
             ..StartNotice::default()
         };
-        match timeout(QUESTION_TIMEOUT, (self.notify)(notice))
+        timeout(QUESTION_TIMEOUT, (self.notify)(notice))
             .await
             .ok()?
-        {
-            // A server before 0.6.0 takes no notices.
-            Err(error)
-                if error
-                    .status()
-                    .is_some_and(|status| matches!(status.code, 403 | 404)) =>
-            {
-                Some(StartResponse::Waits(false))
-            }
-            response => response.ok(),
-        }
+            .ok()
     }
 }
 

@@ -99,14 +99,6 @@ impl UpdateGuard {
                 is_confirmed
             }
             Ok(Err(_)) | Err(_) if notice.update.is_some() => false,
-            // A server before 0.6.0 takes no such snapshots.
-            Ok(Err(error))
-                if error
-                    .status()
-                    .is_some_and(|status| matches!(status.code, 403 | 404)) =>
-            {
-                true
-            }
             Ok(Err(_)) | Err(_) => {
                 warn(
                     "no server responds, so if this Pod is an update, its app's volumes have no snapshot from before it",

@@ -16,16 +16,16 @@ use sampan_volumes_backup_core::update::restored;
 use sampan_volumes_backup_core::workloads;
 use serde_json::json;
 
+use crate::NAMESPACE;
 use crate::config::{Config, VOLUMES};
-use crate::{NAMESPACE, unless_forbidden};
 
 /// Long enough for a restored server to become the leader.
 const BRANCH_TIMEOUT: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Empty while servers of version 0.2 do not let a component read it.
+/// Empty until the namespace exists.
 pub async fn load(client: &Client) -> anyhow::Result<String> {
-    let Some(system) = unless_forbidden(client.get::<Namespace>(None, NAMESPACE).await)? else {
+    let Some(system) = client.get_opt::<Namespace>(None, NAMESPACE).await? else {
         return Ok(String::new());
     };
     let uid = system.metadata.uid.clone().unwrap_or_default();

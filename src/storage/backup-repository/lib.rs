@@ -28,7 +28,7 @@ use anyhow::Context as _;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use sampan_client::{Client, optional};
+use sampan_client::Client;
 use sampan_config::settings::S3;
 use sampan_message::command;
 use sampan_types::backup::NAME;
@@ -281,19 +281,6 @@ pub fn if_set_up<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {
         Err(error) if error.is::<NotSetUp>() => Ok(None),
         result => result.map(Some),
-    }
-}
-
-/// For what servers of version 0.2 do not let a component read. Backups go on during an upgrade.
-pub fn unless_forbidden<T>(
-    result: Result<T, sampan_client::Error>,
-) -> Result<Option<T>, sampan_client::Error> {
-    match result {
-        Err(error) if error.status().is_some_and(|status| status.code == 403) => {
-            tracing::warn!(%error, "snapshots lack some metadata until all servers are upgraded");
-            Ok(None)
-        }
-        result => optional(result),
     }
 }
 

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use sampan_client::{Client, Error, Recorder, Waiter};
 use sampan_data_dir::NEW_BRANCH_FILE;
@@ -66,7 +65,6 @@ impl Coordinator {
     /// Returns whether the start concerns any.
     async fn copy_other_volumes(&self, node: &str, notice: StartNotice) -> Result<bool, Error> {
         let wait = Duration::from_secs(notice.wait_seconds.min(MAX_WAIT_SECONDS).into());
-        let not_after = Timestamp::now() + wait;
         if Config::load(&self.client).await?.policy().is_none() {
             return Ok(false);
         }
@@ -104,8 +102,8 @@ impl Coordinator {
             id: notice
                 .update
                 .unwrap_or_else(sampan_volumes_backup_core::random_id),
-            not_after,
-            wait_millis: u64::try_from(wait.saturating_sub(TASK_DELAY).as_millis()).ok(),
+            wait_millis: u64::try_from(wait.saturating_sub(TASK_DELAY).as_millis())
+                .unwrap_or(u64::MAX),
             ..start
         };
         let wanted = || {

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use jiff::Timestamp;
 use parking_lot::Mutex;
 use sampan_client::{ObjectKey, pod};
 use sampan_kubelet::updates::{ImageUse, RunKind};
@@ -129,16 +128,10 @@ impl TaskRun<'_> {
         names: &[String],
         start: ClientStart,
     ) -> anyhow::Result<Outcome> {
-        let deadline = match (start.wait_millis, self.received) {
-            (Some(millis), Some(received)) => {
-                received + Duration::from_millis(millis).min(COPY_TIMEOUT)
-            }
+        let deadline = match self.received {
+            Some(received) => received + Duration::from_millis(start.wait_millis).min(COPY_TIMEOUT),
             // It has outlasted a restart of this node, so the image may have started.
-            (Some(_), None) => Instant::now(),
-            (None, _) => {
-                let left = Duration::try_from(start.not_after.duration_since(Timestamp::now()));
-                Instant::now() + left.unwrap_or_default().min(COPY_TIMEOUT)
-            }
+            None => Instant::now(),
         };
         let volumes = self.with_uploads(names).await?;
         let (first, _) = volumes.first().context("no volume")?;

@@ -54,7 +54,7 @@ pub struct StartNotice {
     pub previous: Option<ContainerImage>,
     /// How long the node waits. With 0, it only asks whether there is anything to wait for.
     pub wait_seconds: u32,
-    /// Set instead of `container` to ask whether an image may start on newer data. A server before 0.7.0 then finds no reason to wait.
+    /// Set instead of `container` to ask whether an image may start on newer data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub left_behind: Option<LeftBehind>,
 }
@@ -85,13 +85,8 @@ pub struct ClientStart {
     pub may_be_retry: bool,
     /// Another container has the new version already, so it is too late for a copy.
     pub has_run: bool,
-    /// When the Pod was created, for nodes before 0.7.0.
-    pub created: Timestamp,
-    /// When the image may start, for nodes before 0.7.0.
-    pub not_after: Timestamp,
-    /// The image may start after this time, so a later copy is not from before it. Servers before 0.7.0 send none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub wait_millis: Option<u64>,
+    /// The image may start after this time, so a later copy is not from before it.
+    pub wait_millis: u64,
     /// The UIDs of the other Pods of its revision.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub peers: BTreeSet<String>,
@@ -171,10 +166,7 @@ pub fn plan<'a>(
     };
     let start = ClientStart {
         has_run: alike().chain([pod]).flat_map(started).any(is_new_version),
-        created: pod
-            .text("metadata.creationTimestamp")
-            .parse()
-            .unwrap_or_default(),
+
         key,
         image: notice.image.clone(),
         previous,

@@ -34,7 +34,7 @@ use record::UpdateKind;
 
 pub use sampan_cri::image::ContainerImage;
 
-/// Ends the hexadecimal ID of an undo. Version 0.5 knows the snapshots of an undo only by that.
+/// Ends the hexadecimal ID of an undo up to version 0.8. The snapshots of version 0.5 have no other sign of one.
 const UNDO_SUFFIX: &str = "00000000";
 /// In place of an update's ID: the copy of a volume that the update has created, which is empty.
 pub const EMPTY_COPY: &str = "0";

@@ -109,20 +109,18 @@ impl RecordFiles {
         }
     }
 
-    /// What a released version has recorded since the last conversion. Every claim of a directory inherits the updates of 0.5.
-    fn read_released(&self, has_own: bool) -> Result<Option<ImageRecord>, disk::Error> {
+    /// What a released version has recorded. Every claim of a directory inherits the updates of 0.5.
+    fn read_released(&self) -> Result<Option<ImageRecord>, disk::Error> {
         for file in [&self.released, &self.shared] {
             if let Some(record) = read(file, OUTDATED, released::FORMAT)? {
                 return Ok(Some(record));
             }
         }
-        if has_own {
-            return Ok(None);
-        }
+
         read(&self.shared, CONVERTED, released::FORMAT)
     }
 
-    /// After a downgrade, a released version would take its stale files for current.
+    /// Otherwise stale files would pass for current if the converted record is lost.
     fn retire_released(&self) -> io::Result<()> {
         for file in [&self.released, &self.shared] {
             for old in [file.with_extension(OUTDATED), file.clone()] {
@@ -178,12 +176,15 @@ pub(crate) fn edit<T>(
     lock.lock()?;
 
     let stored = files.read()?;
-    let mut record = stored.clone().unwrap_or_default();
-    let released = files.read_released(stored.is_some())?;
+    let released = match stored {
+        Some(_) => None,
+        None => files.read_released()?,
+    };
     let is_converted = released.is_some();
-    released
-        .into_iter()
-        .for_each(|released| record.convert(released));
+    let mut record = stored
+        .clone()
+        .or(released.map(ImageRecord::converted))
+        .unwrap_or_default();
     let result = change(&mut record);
     if stored.is_none() && !is_converted && record == ImageRecord::default() {
         return Ok(result);
@@ -284,28 +285,6 @@ mod tests {
             mark(&scratch.path, "player", Path::new("/moved/share"), "").pod,
             "player"
         );
-    }
-
-    #[test]
-    fn what_a_downgraded_node_has_recorded_is_added() {
-        let scratch = Scratch::create(&std::env::temp_dir(), "sampan-downgrade").unwrap();
-        let path = Path::new("/no-disk/share");
-        mark(&scratch.path, "home", path, "ours");
-        let released =
-            RecordFiles::of(&scratch.path, &ObjectKey::new("home", "share"), path).released;
-        for id in ["1f", "2f"] {
-            fs::write(
-                &released,
-                format!(
-                    r#"{{"format":1,"pod":"theirs",{}}}"#,
-                    UPDATES.replace("1f", id)
-                ),
-            )
-            .unwrap();
-            assert_eq!(mark(&scratch.path, "home", path, "ours").pod, "theirs");
-        }
-        let found = mark(&scratch.path, "home", path, "ours");
-        assert_eq!((found.pod.as_str(), found.updates.len()), ("ours", 2));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::workload::{self, Images};
-use super::{ContainerImage, KEEP_LAST, RetentionClass, UNDO_SUFFIX};
+use super::{ContainerImage, KEEP_LAST, RetentionClass};
 
 pub const FORMAT: u64 = 2;
 /// Beyond this, the containers of Jobs and bare Pods are forgotten.
@@ -117,10 +117,10 @@ impl Update {
     }
 
     pub fn pending_undo(after: Images) -> Self {
-        let mut undo = Self::new(Images::new(), after);
-        undo.kind = UpdateKind::PendingUndo;
-        undo.id.push_str(UNDO_SUFFIX);
-        undo
+        Self {
+            kind: UpdateKind::PendingUndo,
+            ..Self::new(Images::new(), after)
+        }
     }
 
     /// The ID of the step with which its update began.

@@ -8,15 +8,16 @@ use super::workload::Images;
 pub const FORMAT: u64 = 1;
 
 impl ImageRecord {
-    /// Takes over a file of theirs. Beside a record of ours, it is from a downgrade since, and so has the later images.
-    pub fn convert(&mut self, released: Self) {
-        self.updates
-            .retain(|own| released.updates.iter().all(|other| other.id != own.id));
-        let replaced = released.updates.iter().rev().flat_map(Update::left_behind);
-        self.former.splice(..0, replaced.cloned());
-        self.updates.extend(released.updates);
-        self.images = released.images;
-        self.pod = released.pod;
+    /// Takes over a file of theirs.
+    pub fn converted(released: Self) -> Self {
+        let former = released.updates.iter().rev().flat_map(Update::left_behind);
+        Self {
+            former: former.cloned().collect(),
+            updates: released.updates,
+            images: released.images,
+            pod: released.pod,
+            ..Self::default()
+        }
     }
 
     /// Their snapshots carry no record, so restored data knows of its updates only by the uploaded copies.

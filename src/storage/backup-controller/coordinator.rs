@@ -11,7 +11,7 @@ use sampan_client::{Client, Error, Recorder, Waiter};
 use sampan_data_dir::NEW_BRANCH_FILE;
 use sampan_types::release::NodeLacks;
 use sampan_util::disk;
-use sampan_volumes_backup_core::task::{self, Action, Outcome};
+use sampan_volumes_backup_core::task::{self, Request, request};
 use sampan_volumes_backup_core::update::client::{self, ClientStart, StartNotice, StartResponse};
 use sampan_volumes_backup_core::update::{max_pause, restored, warn_unprotected};
 use sampan_volumes_backup_core::{Volume, names, workloads};
@@ -170,7 +170,7 @@ impl Coordinator {
             .filter(|volume| claims.contains(volume.claim.name.as_str()))
         {
             let claim = volume.claim.name.clone();
-            let action = Action::ListUpdates {
+            let action = request::ListUpdates {
                 volume: volume.name.clone(),
             };
             // On a node that is down, the app's data is out of this Pod's reach too. A task, so that its own is removed in any case.
@@ -197,7 +197,7 @@ impl Coordinator {
     }
 
     async fn copy_on(self, node: String, volumes: Vec<Volume>, start: ClientStart, wait: Duration) {
-        let action = Action::SnapshotForClient {
+        let action = request::SnapshotForClient {
             volumes: names(&volumes),
             start,
         };
@@ -215,14 +215,14 @@ impl Coordinator {
         }
     }
 
-    async fn run_within(
+    async fn run_within<R: Request>(
         self,
         limit: Duration,
         node: String,
-        action: Action,
-    ) -> Result<Outcome, TaskError> {
+        request: R,
+    ) -> Result<R::Reply, TaskError> {
         let mut posted = None;
-        let ended = tokio::time::timeout(limit, self.run(&node, action, &mut posted)).await;
+        let ended = tokio::time::timeout(limit, self.run(&node, request, &mut posted)).await;
         if let Some(id) = posted {
             // This cancels a copy that would end after the image has started.
             if let Err(error) = task::remove(&self.client, &node, &id).await {
@@ -233,22 +233,23 @@ impl Coordinator {
     }
 
     /// Returns when the node has ended the task. `posted` gets its ID, because it has to be removed.
-    async fn run(
+    async fn run<R: Request>(
         &self,
         name: &str,
-        action: Action,
+        request: R,
         posted: &mut Option<String>,
-    ) -> Result<Outcome, TaskError> {
+    ) -> Result<R::Reply, TaskError> {
         let mut changes = Waiter::of::<Node>(&self.client, None, Some(name));
+        let action = request.into_action();
         action.require(&self.ready_node(name).await?)?;
         let id = posted.insert(task::submit(&self.client, name, action, false).await?);
         loop {
             let node = self.ready_node(name).await?;
             if let Some(outcome) = task::report(&node, id).and_then(|report| report.outcome) {
-                return match outcome.error {
-                    Some(error) => Err(TaskError::Failed(error)),
-                    None => Ok(outcome),
-                };
+                return outcome
+                    .read::<R::Reply>()
+                    .into_result()
+                    .map_err(TaskError::Failed);
             }
             changes.wait().await;
         }

@@ -53,7 +53,7 @@ pub(super) fn results(seen: &Observed, config: &Config) -> Vec<Plan> {
         let max_age = max_age(&task, seen.leading_for, seen.since_jump);
         let outcome = ending(node, &seen.nodes, &id, &task, seen.now, max_age)?;
         let ended = end_of(task.created, seen.now, max_age);
-        let status = config.file_status(&project).after(&outcome, ended);
+        let status = config.file_status(&project).after(&outcome.read(), ended);
         Some(plan([set_status(config, &project, Some(&status))]))
     };
     posted(seen).into_iter().filter_map(result).collect()

@@ -13,6 +13,7 @@ use sampan_client::{Client, Error, ObjectKey, nodes};
 use sampan_types::backup::RECOVER_IN_USE;
 use sampan_volumes_backup_core::file_snapshot::FileChoice;
 use sampan_volumes_backup_core::project_files::RecordLocation;
+use sampan_volumes_backup_core::task::reply::Files;
 use sampan_volumes_backup_core::task::{self, Action, Outcome};
 use sampan_volumes_backup_repository::config::Config;
 use serde_json::{Value, json};
@@ -105,7 +106,7 @@ impl FilePlanner {
                 self.resting
                     .insert(record.name.clone(), seen.leading_for + RECHECK / 2);
             }
-            return Some(result(config, record, &outcome));
+            return Some(result(config, record, &outcome.read()));
         }
 
         // A volume that has files already is never filled.
@@ -134,7 +135,7 @@ impl FilePlanner {
     }
 }
 
-fn result(config: &Config, record: &RecordLocation, outcome: &Outcome) -> Step {
+fn result(config: &Config, record: &RecordLocation, outcome: &Outcome<Files>) -> Step {
     if let Some(error) = &outcome.error {
         return set_state(
             config,
@@ -142,7 +143,7 @@ fn result(config: &Config, record: &RecordLocation, outcome: &Outcome) -> Step {
             Some(&format!("{FAILED_PREFIX}{error}")),
         );
     }
-    let report = outcome.files.clone().unwrap_or_default();
+    let report = outcome.reply.files.clone().unwrap_or_default();
     let step = set_state(
         config,
         &record.name,

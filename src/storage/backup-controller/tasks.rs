@@ -17,10 +17,9 @@ use sampan_types::keys::{self, RECOVER};
 use sampan_util::Backoff;
 use sampan_volumes_backup_core::plan::restore;
 use sampan_volumes_backup_core::schedule::{Calendar, Frequency};
+use sampan_volumes_backup_core::task::reply::{Compared, Recovered};
 use sampan_volumes_backup_core::task::{self, Action, Outcome, Task};
-use sampan_volumes_backup_core::{
-    Volume, annotations_after, group_of, names, outage, status_after,
-};
+use sampan_volumes_backup_core::{Volume, annotations_after, group_of, names, outage};
 use serde_json::{Value, json};
 
 use crate::queues::Queues;
@@ -195,11 +194,13 @@ impl Planner {
         }
         match task.action {
             // After a command's task, newer backups may have been recorded since that command was killed.
-            Action::Backup { .. } if is_named && task.is_background => {
-                Some(annotate(volume, annotations_after(volume, outcome, ended)))
-            }
+            Action::Backup { .. } if is_named && task.is_background => Some(annotate(
+                volume,
+                annotations_after(volume, &outcome.read(), ended),
+            )),
             Action::Compare { .. } => {
-                let newer_snapshot = Some(outcome.newer_snapshots.get(&volume.name)?.clone());
+                let mut behind = outcome.read::<Compared>().reply.newer_snapshots;
+                let newer_snapshot = Some(behind.remove(&volume.name)?);
                 Some(set_status(
                     volume,
                     &Status {
@@ -208,19 +209,22 @@ impl Planner {
                     },
                 ))
             }
-            Action::Recover { .. } if is_named && outcome.error.is_none() => {
-                self.rest(seen, volume, AFTER_RECOVERY);
-                Some(recovered(volume, outcome))
-            }
-            // The owner may have chosen meanwhile.
-            Action::Recover { .. } if is_named && volume.awaits_recovery() => {
+            Action::Recover { .. } if is_named => {
+                let Outcome { error, reply, .. } = outcome.read::<Recovered>();
+                let Some(error) = error else {
+                    self.rest(seen, volume, AFTER_RECOVERY);
+                    return Some(recovered(volume, &reply));
+                };
+                if !volume.awaits_recovery() {
+                    return None;
+                }
                 self.rest(seen, volume, RECOVERY_RETRY.delay(volume.status().failures));
-                let state = if outcome.is_in_use {
+                let state = if reply.is_in_use {
                     Some(RECOVER_IN_USE)
                 } else {
                     volume.recovery()
                 };
-                let status = json!(status_after(volume, outcome, seen.now)).to_string();
+                let status = json!(volume.status().failed(seen.now, error)).to_string();
                 Some(annotate(
                     volume,
                     json!({RECOVER: state, keys::BACKUP_STATUS: status}),
@@ -367,18 +371,18 @@ impl Planner {
 }
 
 /// Ends a volume's recovery. Its status has no last attempt, so the next backup is due.
-fn recovered(volume: &Volume, outcome: &Outcome) -> Step {
-    let restored = outcome.captured.first();
+fn recovered(volume: &Volume, reply: &Recovered) -> Step {
+    let restored = reply.captured.first();
     let status = Status {
         recovered_from: restored
             .map(|restored| &restored.snapshot)
             .filter(|snapshot| snapshot.is_numbered())
             .map(|snapshot| snapshot.position()),
-        newer_snapshot: outcome.newer_snapshots.get(&volume.name).cloned(),
+        newer_snapshot: reply.newer_snapshots.get(&volume.name).cloned(),
         ..Status::default()
     };
     let status = (status != Status::default()).then(|| json!(status).to_string());
-    let aside = outcome.replaced.as_ref().map(|path| {
+    let aside = reply.replaced.as_ref().map(|path| {
         format!(
             "; the older directory is kept in {}:{} until you remove it",
             volume.node,

@@ -6,6 +6,7 @@ use sampan_client::testing::FakeServer;
 use sampan_client::{Patch, Resource};
 use sampan_types::backup::{ClusterJob, Policy};
 use sampan_util::Shutdown;
+use sampan_volumes_backup_core::task::reply::{BackedUp, Files};
 use sampan_volumes_backup_core::task::{Action, Captured, Outcome, Report};
 use serde_json::Value;
 use tokio::time::sleep;
@@ -141,10 +142,11 @@ async fn a_backup_runs_once_whichever_cache_lags() {
         captured.snapshot.volume = "pv".to_owned();
         finish(
             &server,
-            Outcome {
+            Outcome::of(BackedUp {
                 captured: vec![captured],
-                ..Outcome::default()
-            },
+                ..BackedUp::default()
+            })
+            .into_any(),
         )
         .await;
         assert!(volume(&server).status().last_success.is_some());
@@ -289,12 +291,15 @@ async fn a_projects_files_come_before_its_volumes_and_again_after_them() {
         let all = task::tasks(&server.all::<Node>()[0]).into_iter();
         Vec::from_iter(all.map(|(_, task)| matches!(task.action, Action::RestoreFiles { .. })))
     };
-    let report = |awaits_volumes| Outcome {
-        files: Some(task::FileReport {
-            awaits_volumes,
-            ..Default::default()
-        }),
-        ..Outcome::default()
+    let report = |awaits_volumes| {
+        Outcome::of(Files {
+            files: Some(task::FileReport {
+                awaits_volumes,
+                ..Default::default()
+            }),
+            replaced: None,
+        })
+        .into_any()
     };
     project_files::begin(&client, None).await.unwrap();
     create_volume(&client, "data", json!({keys::RECOVER: LATEST})).await;

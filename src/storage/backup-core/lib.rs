@@ -42,6 +42,7 @@ use sampan_volumes::{claim_name, claim_of, claims_in_use, position};
 use sampan_volumes_replicated as replicated;
 use serde_json::{Value, json};
 
+use task::reply::BackedUp;
 use task::{Captured, Outcome};
 
 /// The one entry at the top of a volume's snapshot. It carries the owner and mode of the volume's own directory.
@@ -216,7 +217,7 @@ pub async fn record(
     client: &Client,
     node: &str,
     volumes: &[String],
-    outcome: &Outcome,
+    outcome: &Outcome<BackedUp>,
 ) -> Result<(), Error> {
     for name in volumes {
         let Some(volume) = Volume::get(client, name)
@@ -266,10 +267,10 @@ pub fn names(volumes: &[Volume]) -> Vec<String> {
 }
 
 /// The annotations of a volume that a backup changes.
-pub fn annotations_after(volume: &Volume, outcome: &Outcome, now: Timestamp) -> Value {
+pub fn annotations_after(volume: &Volume, outcome: &Outcome<BackedUp>, now: Timestamp) -> Value {
     let status = status_after(volume, outcome, now);
     let mut annotations = json!({BACKUP_STATUS: json!(status).to_string()});
-    let mut captured = outcome.captured.iter();
+    let mut captured = outcome.reply.captured.iter();
     if let Some(first) = captured.find(|one| one.begins_line && one.snapshot.volume == volume.name)
     {
         // Retention goes by the UID, so the new snapshots never displace the earlier ones.
@@ -279,9 +280,10 @@ pub fn annotations_after(volume: &Volume, outcome: &Outcome, now: Timestamp) -> 
 }
 
 /// A volume's status after a backup. The next one is scheduled from `now`.
-pub fn status_after(volume: &Volume, outcome: &Outcome, now: Timestamp) -> Status {
+pub fn status_after(volume: &Volume, outcome: &Outcome<BackedUp>, now: Timestamp) -> Status {
     let name = &volume.name;
     match outcome
+        .reply
         .captured
         .iter()
         .find(|one| one.snapshot.volume == *name)
@@ -300,7 +302,7 @@ pub fn status_after(volume: &Volume, outcome: &Outcome, now: Timestamp) -> Statu
             bytes: Some(snapshot.allocated_bytes),
             pause_millis: Some(*pause_millis),
             position: snapshot.is_numbered().then(|| snapshot.position()),
-            mount_point: outcome.mount_points.get(name).cloned(),
+            mount_point: outcome.reply.mount_points.get(name).cloned(),
             recovered_from: volume.status().recovered_from,
             ..Status::succeeded(now)
         },
@@ -357,10 +359,10 @@ mod tests {
             ("b", true, None),
         ] {
             first.begins_line = begins_line;
-            let outcome = Outcome {
+            let outcome = Outcome::of(BackedUp {
                 captured: vec![first.clone()],
-                ..Outcome::default()
-            };
+                ..BackedUp::default()
+            });
             let annotations = annotations_after(&volume(claim), &outcome, Timestamp::MIN);
             assert_eq!(annotations[keys::ORIGINAL_UID].as_str(), expected);
         }

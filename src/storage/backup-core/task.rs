@@ -1,6 +1,8 @@
 //! A node's tasks and reports. Both are annotations of its Node, the only object that it may write.
 
-use std::collections::BTreeMap;
+pub mod reply;
+pub mod request;
+
 use std::fmt;
 use std::path::PathBuf;
 
@@ -10,21 +12,18 @@ use sampan_client::nodes::annotation;
 use sampan_client::{Client, Error, Patch, optional};
 use sampan_message::Untrusted;
 use sampan_types::backup::NewerSnapshot;
-use sampan_types::inventory::DirectoryPosition;
 use sampan_types::keys::{VOLUME_REPORT_PREFIX, VOLUME_TASK_PREFIX};
 use sampan_types::release::{self, NodeLacks, Release};
-use sampan_volumes::local_storage::trash::TrashedVolume;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::file_snapshot::{FileBackup, FileChoice, FileCoverage};
-use crate::overlap::Overlap;
-use crate::plan::start::MissedSnapshot;
 use crate::random_id;
 use crate::snapshot::Snapshot;
 use crate::update::EMPTY_COPY;
-use crate::update::client::ClientStart;
-use crate::update::record::{ImageRecord, Update, UpdateKind};
+use crate::update::record::UpdateKind;
+
+pub use reply::Outcome;
+pub use request::{Action, Request};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -115,7 +114,7 @@ pub struct FileReport {
     pub missing: SomePaths,
     /// Some files lie in a volume that waits for its snapshot.
     pub awaits_volumes: bool,
-    /// The paths that differed from the snapshot. [`Outcome::replaced`] says where they are now.
+    /// The paths that differed from the snapshot. [`reply::Files::replaced`] says where they are now.
     #[serde(skip_serializing_if = "SomePaths::is_empty")]
     pub set_aside: SomePaths,
     /// The files were to be replaced, and have no snapshot of that time.
@@ -171,176 +170,6 @@ pub struct Damage {
     pub files: Vec<String>,
     /// A file on the node that lists all.
     pub list: PathBuf,
-}
-
-/// Each can be run again after a crash.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-pub enum Action {
-    /// Shows that the node takes tasks.
-    Ping,
-    /// Opens the repository, and reports its ID.
-    Probe,
-    /// Reports which of these holders of the repository's locks ran on the node, and have ended.
-    ListEnded {
-        holders: Vec<String>,
-    },
-    /// Snapshots of one instant.
-    Backup {
-        volumes: Vec<String>,
-        max_pause_millis: u64,
-        /// The volumes whose present data the owner has chosen over all of their snapshots.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        chosen: Vec<String>,
-    },
-    /// Reports which of these volumes are behind their own backups.
-    Compare {
-        volumes: Vec<String>,
-    },
-    /// Like `Compare`, before an app starts on these static volumes. One that is empty or outdated is recorded as behind.
-    CheckStart {
-        volumes: Vec<String>,
-        /// Those whose claims are new. The others are compared only if they are empty, which spares most starts a listing.
-        new: Vec<String>,
-    },
-    /// Reports the snapshots with data that a project would lack if it started now.
-    FindNewerData {
-        /// Its static volumes.
-        volumes: Vec<String>,
-        /// The manifests of those that it is about to get.
-        planned: Vec<Value>,
-        /// The `NAMESPACE/NAME` of its claims that would get a new, empty volume.
-        claims: Vec<String>,
-    },
-    /// Lets Pods start on these static volumes, whatever they have lost.
-    AcceptData {
-        volumes: Vec<String>,
-    },
-    /// Reports how much data these volumes have.
-    Measure {
-        volumes: Vec<String>,
-    },
-    /// Downloads a snapshot next to the volume's directory.
-    Fetch {
-        destination: Destination,
-        snapshot: Snapshot,
-    },
-    /// Puts what was fetched in place, and moves aside what was there.
-    Install {
-        destination: Destination,
-        snapshot_id: String,
-        /// That of the snapshot. Up to version 0.4, commands sent none.
-        #[serde(default)]
-        position: Option<DirectoryPosition>,
-        /// That of the snapshot, unless it is from before version 0.7.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        record: Option<Box<ImageRecord>>,
-    },
-    /// Like `Fetch`, for less than all of a snapshot.
-    FetchPart {
-        destination: Destination,
-        snapshot: Snapshot,
-        extent: Extent,
-    },
-    /// Like `Install`, for one file or directory.
-    InstallPath {
-        destination: Destination,
-        snapshot_id: String,
-        path: String,
-    },
-    /// Creates the volume's directory.
-    InstallEmpty {
-        destination: Destination,
-    },
-    /// Like `Install`, with a volume of the trash.
-    InstallTrashed {
-        destination: Destination,
-        trashed: String,
-        is_dry_run: bool,
-    },
-    /// Reports the volumes of these claims in the trash, or else all.
-    ListTrash {
-        claims: Vec<String>,
-    },
-    DeleteTrashed {
-        trashed: String,
-    },
-    /// Reports whether the disk of a path is too full for the trash. A relative one is below the agent directory.
-    CheckTrashSpace {
-        path: PathBuf,
-    },
-    /// Restores the volume's last snapshot if its directory is missing or proven older.
-    Recover {
-        volume: String,
-        at: Option<Timestamp>,
-        may_be_empty: bool,
-        /// The directories of the static volumes inside this one, which are restored first.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        nested: Vec<PathBuf>,
-    },
-    /// Copies a held volume into a new local or replicated one on the same node.
-    Copy {
-        volume: String,
-        destination: Destination,
-    },
-    /// Like `Copy`, for a foreign volume that its reader has mounted.
-    Import {
-        volume: String,
-        destination: Destination,
-    },
-    /// Reports which of these paths share files with what a restore of the volume would exchange.
-    FindOverlaps {
-        volume: String,
-        paths: Vec<PathBuf>,
-    },
-    /// Reports a volume's images and updates.
-    ListUpdates {
-        volume: String,
-    },
-    /// Takes local copies of one instant, and records the update.
-    SnapshotUpdate {
-        volumes: Vec<String>,
-        update: Update,
-    },
-    /// Like `SnapshotUpdate`, unless the start is part of the last update.
-    SnapshotForClient {
-        volumes: Vec<String>,
-        start: ClientStart,
-    },
-    /// Like `Fetch`, with the snapshot from before the update of this ID.
-    FetchUpdate {
-        destination: Destination,
-        update: String,
-    },
-    /// Like `Install`, after `FetchUpdate`.
-    InstallUpdate {
-        destination: Destination,
-        update: String,
-    },
-    /// Moves aside the directory of a volume that is now elsewhere.
-    Retire {
-        volume: String,
-        path: PathBuf,
-    },
-    /// Takes a snapshot of a project's own files, unless they are unchanged.
-    BackUpFiles(FileBackup),
-    /// Writes a project's files from their snapshots and their record, except inside the `unrestored` volumes.
-    RestoreFiles {
-        record: String,
-        unrestored: Vec<PathBuf>,
-        #[serde(default, skip_serializing_if = "FileChoice::is_default")]
-        choice: FileChoice,
-    },
-    /// Reports the files of a project that differ from its record, apart from those at or below the `ignored` paths.
-    CompareFiles {
-        record: String,
-        ignored: Vec<PathBuf>,
-    },
-    /// Reports why the node cannot take these volumes, or lacks these paths.
-    CheckArrival {
-        volumes: Vec<ArrivingVolume>,
-        host_paths: Vec<PathBuf>,
-    },
 }
 
 impl Action {
@@ -468,70 +297,6 @@ pub struct Report {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Outcome {
-    pub finished: Timestamp,
-    pub error: Option<String>,
-    pub captured: Vec<Captured>,
-    /// By the names of the volumes that [`Action::Compare`], [`Action::CheckStart`] or [`Action::Recover`] has found to be behind.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub newer_snapshots: BTreeMap<String, NewerSnapshot>,
-    /// The volume's directory.
-    pub path: Option<PathBuf>,
-    /// Where its earlier content is.
-    pub replaced: Option<PathBuf>,
-    pub damage: Option<Damage>,
-    pub trash: Vec<TrashedVolume>,
-    /// The response to [`Action::CheckTrashSpace`].
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_nearly_full: bool,
-    pub repository_id: Option<String>,
-    /// The response to [`Action::ListEnded`].
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub ended: Vec<String>,
-    /// By the names of the static volumes in `captured`: the mount points of their file systems.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub mount_points: BTreeMap<String, PathBuf>,
-    /// The static volume whose recovery failed has files or a running Pod, so nothing replaces it unasked.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_in_use: bool,
-    /// The response to [`Action::ListUpdates`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub history: Option<ImageRecord>,
-    /// The response to [`Action::FindOverlaps`].
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub overlaps: BTreeMap<PathBuf, Overlap>,
-    /// Why [`Action::SnapshotUpdate`] has left out some volumes.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub unprotected: Vec<String>,
-    /// The response to [`Action::RestoreFiles`] and [`Action::CompareFiles`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub files: Option<FileReport>,
-    /// The response to [`Action::BackUpFiles`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub file_coverage: Option<FileCoverage>,
-    /// The response to [`Action::FindNewerData`], by the `NAMESPACE/NAME` of the claims.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub missed: BTreeMap<String, MissedSnapshot>,
-    /// The response to [`Action::Measure`]: bytes by the names of the volumes.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub sizes: BTreeMap<String, u64>,
-    /// The response to [`Action::CheckArrival`], or why [`Action::FindNewerData`] could not list the repository.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub obstacles: Vec<String>,
-}
-
-impl Outcome {
-    pub fn failed(error: String) -> Self {
-        Self {
-            finished: Timestamp::now(),
-            error: Some(error),
-            ..Self::default()
-        }
-    }
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
 pub struct Captured {
     #[serde(flatten)]
     pub snapshot: Snapshot,
@@ -630,6 +395,7 @@ pub fn removal(id: &str) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::update::record::Update;
 
     #[test]
     fn only_a_task_that_the_previous_release_lacks_names_the_node() -> serde_json::Result<()> {

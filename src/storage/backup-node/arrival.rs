@@ -8,7 +8,8 @@ use sampan_util::file_system::share_disk;
 use sampan_util::text::shell_word;
 use sampan_util::{disk, fstab, mountinfo};
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::task::{ArrivingVolume, Outcome};
+use sampan_volumes_backup_core::task::ArrivingVolume;
+use sampan_volumes_backup_core::task::reply::Obstacles;
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::control::Reserve;
 
@@ -25,7 +26,7 @@ impl TaskRun<'_> {
         &self,
         arriving: Vec<ArrivingVolume>,
         host_paths: Vec<PathBuf>,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Obstacles> {
         if !arriving.is_empty() {
             // This proves that the node can download, and installs restic if it is missing.
             self.probe().await?;
@@ -75,9 +76,8 @@ impl TaskRun<'_> {
             obstacles.extend(absent.map(|obstacle| format!("{obstacle:#}")));
             Ok(obstacles)
         });
-        Ok(Outcome {
+        Ok(Obstacles {
             obstacles: obstacles.await?,
-            ..Outcome::default()
         })
     }
 }

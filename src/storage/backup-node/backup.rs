@@ -11,6 +11,7 @@ use sampan_volumes::deadline;
 use sampan_volumes::local_storage::claim::ClaimTemplate;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::wiped::Remains;
+use sampan_volumes_backup_core::task::reply::BackedUp;
 use sampan_volumes_backup_core::task::{Captured, Outcome};
 use sampan_volumes_backup_repository::restic::{self, Restic};
 use sampan_volumes_backup_repository::{blocking, branch};
@@ -40,7 +41,7 @@ impl TaskRun<'_> {
         names: &[String],
         chosen: &[String],
         max_pause: Duration,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Outcome<BackedUp>> {
         branch::await_branch(&self.worker.settings).await?;
         let restic = self.restic().await?;
         let mut prepared = Vec::new();
@@ -52,9 +53,9 @@ impl TaskRun<'_> {
             }
         }
 
-        let mut outcome = Outcome::default();
+        let mut outcome = Outcome::<BackedUp>::default();
         match self.capture(&prepared, chosen, &restic, max_pause).await {
-            Ok(captured) => outcome.captured = captured,
+            Ok(captured) => outcome.reply.captured = captured,
             Err(error) if prepared.len() < 2 || !self.may_spare_others(&error) => {
                 return Err(error);
             }
@@ -62,7 +63,7 @@ impl TaskRun<'_> {
                 for single in &prepared {
                     let only = std::slice::from_ref(single);
                     match self.capture(only, chosen, &restic, max_pause).await {
-                        Ok(captured) => outcome.captured.extend(captured),
+                        Ok(captured) => outcome.reply.captured.extend(captured),
                         Err(error) => failures.push((&single.volume.name, error)),
                     }
                 }
@@ -70,6 +71,7 @@ impl TaskRun<'_> {
         }
 
         let torn = outcome
+            .reply
             .captured
             .extract_if(.., |captured| !captured.snapshot.is_complete());
         for captured in torn {
@@ -81,9 +83,9 @@ impl TaskRun<'_> {
         let mount_points = prepared
             .iter()
             .filter_map(|ready| Some((ready.volume.name.clone(), ready.mount_point.clone()?)));
-        outcome.mount_points = mount_points.collect();
+        outcome.reply.mount_points = mount_points.collect();
         if !failures.is_empty() {
-            let error = describe(&failures, outcome.captured.len());
+            let error = describe(&failures, outcome.reply.captured.len());
             tracing::warn!("a volume task failed: {error}");
             outcome.error = Some(format!("on node {}: {error}", self.worker.name));
         }

@@ -1,7 +1,8 @@
 //! The task that copies a held volume into a new one on the same node.
 
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::task::{Destination, Outcome};
+use sampan_volumes_backup_core::task::Destination;
+use sampan_volumes_backup_core::task::reply::Placed;
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::control::Reserve;
 
@@ -14,7 +15,7 @@ impl TaskRun<'_> {
         &self,
         source: Volume,
         destination: Destination,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Placed> {
         self.check_is_held(&source).await?;
         let path = self.new_path(&destination).await?;
         anyhow::ensure!(path != source.path, "the volume is in that place already");
@@ -53,10 +54,9 @@ impl TaskRun<'_> {
         if !is_recorded {
             self.record_filled(&name, &path, None).await?;
         }
-        Ok(Outcome {
+        Ok(Placed {
             replaced,
             path: Some(path),
-            ..Outcome::default()
         })
     }
 }

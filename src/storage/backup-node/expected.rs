@@ -13,7 +13,8 @@ use sampan_types::backup::NewerSnapshot;
 use sampan_util::disk;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::snapshot::Snapshot;
-use sampan_volumes_backup_core::task::{Captured, Outcome};
+use sampan_volumes_backup_core::task::Captured;
+use sampan_volumes_backup_core::task::reply::Done;
 use sampan_volumes_backup_repository::blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -197,12 +198,12 @@ impl TaskRun<'_> {
     }
 
     /// Lets Pods start on these volumes as they are.
-    pub(super) async fn accept_data(&self, names: &[String]) -> anyhow::Result<Outcome> {
+    pub(super) async fn accept_data(&self, names: &[String]) -> anyhow::Result<Done> {
         for name in names {
             let file = self.expectation(&self.own_volume(name).await?.claim);
             blocking(move || file.accept()).await?;
         }
-        Ok(Outcome::default())
+        Ok(Done {})
     }
 }
 

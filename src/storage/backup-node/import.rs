@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 use sampan_client::pod;
 use sampan_kubelet::dirs::{Dirs, PodDirs};
 use sampan_kubelet::volumes::mount::is_mount_point;
-use sampan_volumes_backup_core::task::{Destination, Outcome};
+use sampan_volumes_backup_core::task::Destination;
+use sampan_volumes_backup_core::task::reply::Placed;
 use sampan_volumes_backup_core::{Volume, foreign};
 use sampan_volumes_backup_repository::NAMESPACE;
 
@@ -18,14 +19,14 @@ impl TaskRun<'_> {
         &self,
         name: &str,
         destination: Destination,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Placed> {
         let mut source = foreign::volume(self.client.get(None, name).await?, &self.worker.name)
             .context("the volume has no claim")?;
         source.path = self.reader_path(&source).await?;
-        let outcome = self.copy(source.clone(), destination).await?;
+        let reply = self.copy(source.clone(), destination).await?;
         // The empty directory below a mount that has gone would equal its copy.
         self.reader_path(&source).await?;
-        Ok(outcome)
+        Ok(reply)
     }
 
     /// Where the files of a foreign volume are while its reader runs on this node.

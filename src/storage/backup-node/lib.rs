@@ -46,7 +46,9 @@ use sampan_client::{Client, Error, Reconciler};
 use sampan_config::Settings;
 use sampan_util::Shutdown;
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::task::{Action, Extent, Outcome, Task};
+use sampan_volumes_backup_core::file_snapshot::FileBackup;
+use sampan_volumes_backup_core::task::reply::{Done, Ended, Placed, Probed};
+use sampan_volumes_backup_core::task::{Action, Extent, Outcome, Request, Task, request};
 use sampan_volumes_backup_core::update::record::ImageRecord;
 use sampan_volumes_backup_repository::control::{Control, check_trash_space};
 use sampan_volumes_backup_repository::restic::Restic;
@@ -97,14 +99,12 @@ impl Worker {
     /// Responds to a query, which neither waits for a running backup nor interrupts it.
     async fn respond_at_once(&self, action: &Action) -> Option<Outcome> {
         let mut outcome = match action {
-            Action::Ping => Outcome::default(),
-            Action::ListTrash { claims } => self.list_trash(claims).await,
+            Action::Ping => Outcome::of(Done {}).into_any(),
+            Action::ListTrash { claims } => self.list_trash(claims).await.into_any(),
             Action::ListEnded { holders } => {
                 let has_ended = |holder: &&String| lock::has_ended(&self.settings.data_dir, holder);
-                Outcome {
-                    ended: holders.iter().filter(has_ended).cloned().collect(),
-                    ..Outcome::default()
-                }
+                let ended = holders.iter().filter(has_ended).cloned().collect();
+                Outcome::of(Ended { ended }).into_any()
             }
             _ => return None,
         };
@@ -137,10 +137,10 @@ impl Worker {
             received,
         };
         let outcome = run.perform(task.action).await?;
-        if let Some(path) = &outcome.replaced {
+        // A recovery and a restore of files name it in the same way.
+        if let Some(path) = outcome.read::<Placed>().reply.replaced {
             tracing::info!(path = %path.display(), "moved a volume's replaced data aside; `sampan replaced` lists and removes it");
             let agent_dir = self.settings.agent_dir();
-            let path = path.clone();
             sampan_util::task::spawn_blocking(move || {
                 sampan_data_dir::replaced::record(&agent_dir, &path)
             })
@@ -148,6 +148,11 @@ impl Worker {
         }
         Ok(outcome)
     }
+}
+
+/// The outcome of a task whose handler gives the reply of this kind of request.
+fn reply<R: Request>(result: anyhow::Result<R::Reply>) -> anyhow::Result<Outcome> {
+    Ok(Outcome::of(result?).into_any())
 }
 
 /// The task that is running.
@@ -175,7 +180,7 @@ impl TaskRun<'_> {
             Action::Ping | Action::ListTrash { .. } | Action::ListEnded { .. } => {
                 Ok(Outcome::default())
             }
-            Action::Probe => self.probe().await,
+            Action::Probe => reply::<request::Probe>(self.probe().await),
             Action::Backup {
                 volumes,
                 max_pause_millis,
@@ -183,27 +188,35 @@ impl TaskRun<'_> {
             } => {
                 let max_pause = Duration::from_millis(max_pause_millis);
                 let outcome = self.back_up(&volumes, &chosen, max_pause).await?;
-                self.expect_captured(&outcome.captured, &chosen).await;
-                Ok(outcome)
+                self.expect_captured(&outcome.reply.captured, &chosen).await;
+                Ok(outcome.into_any())
             }
-            Action::Compare { volumes } => self.compare(&volumes).await,
-            Action::CheckStart { volumes, new } => self.check_start(&volumes, &new).await,
+            Action::Compare { volumes } => reply::<request::Compare>(self.compare(&volumes).await),
+            Action::CheckStart { volumes, new } => {
+                reply::<request::CheckStart>(self.check_start(&volumes, &new).await)
+            }
             Action::FindNewerData {
                 volumes,
                 planned,
                 claims,
-            } => self.find_newer_data(&volumes, &planned, &claims).await,
-            Action::AcceptData { volumes } => self.accept_data(&volumes).await,
-            Action::Measure { volumes } => self.measure(&volumes).await,
+            } => reply::<request::FindNewerData>(
+                self.find_newer_data(&volumes, &planned, &claims).await,
+            ),
+            Action::AcceptData { volumes } => {
+                reply::<request::AcceptData>(self.accept_data(&volumes).await)
+            }
+            Action::Measure { volumes } => reply::<request::Measure>(self.measure(&volumes).await),
             Action::Fetch {
                 destination,
                 snapshot,
-            } => self.fetch(destination, snapshot, Extent::default()).await,
+            } => {
+                reply::<request::Fetch>(self.fetch(destination, snapshot, Extent::default()).await)
+            }
             Action::FetchPart {
                 destination,
                 snapshot,
                 extent,
-            } => self.fetch(destination, snapshot, extent).await,
+            } => reply::<request::FetchPart>(self.fetch(destination, snapshot, extent).await),
             Action::Install {
                 destination,
                 snapshot_id,
@@ -211,8 +224,10 @@ impl TaskRun<'_> {
                 record,
             } => {
                 let fill = move |directory: Directory| directory.install(&snapshot_id, &node);
-                self.install_whole(destination, position, record.map(|record| *record), fill)
-                    .await
+                reply::<request::Install>(
+                    self.install_whole(destination, position, record.map(|record| *record), fill)
+                        .await,
+                )
             }
             Action::InstallPath {
                 destination,
@@ -220,79 +235,95 @@ impl TaskRun<'_> {
                 path,
             } => {
                 let fill = move |directory: Directory| directory.install_path(&snapshot_id, &path);
-                self.install(destination, fill).await
+                reply::<request::InstallPath>(self.install(destination, fill).await)
             }
             Action::InstallEmpty { destination } => {
                 let fill =
                     move |directory: Directory| directory.install_empty(&node).map(|()| None);
-                self.install_whole(destination, None, Some(ImageRecord::default()), fill)
-                    .await
+                reply::<request::InstallEmpty>(
+                    self.install_whole(destination, None, Some(ImageRecord::default()), fill)
+                        .await,
+                )
             }
             Action::InstallTrashed {
                 destination,
                 trashed,
                 is_dry_run,
-            } => {
+            } => reply::<request::InstallTrashed>(
                 self.install_trashed(destination, &trashed, is_dry_run)
-                    .await
+                    .await,
+            ),
+            Action::DeleteTrashed { trashed } => {
+                reply::<request::DeleteTrashed>(self.delete_trashed(trashed).await)
             }
-            Action::DeleteTrashed { trashed } => self.delete_trashed(trashed).await,
-            Action::CheckTrashSpace { path } => {
-                check_trash_space(&self.worker.settings, path).await
-            }
+            Action::CheckTrashSpace { path } => reply::<request::CheckTrashSpace>(
+                check_trash_space(&self.worker.settings, path).await,
+            ),
             Action::Copy {
                 volume,
                 destination,
-            } => {
+            } => reply::<request::Copy>(
                 self.copy(self.own_volume(&volume).await?, destination)
-                    .await
-            }
+                    .await,
+            ),
             Action::Import {
                 volume,
                 destination,
-            } => self.import(&volume, destination).await,
+            } => reply::<request::Import>(self.import(&volume, destination).await),
             Action::Recover {
                 volume,
                 at,
                 may_be_empty,
                 nested,
-            } => self.recover(&volume, at, may_be_empty, nested).await,
-            Action::FindOverlaps { volume, paths } => self.find_overlaps(&volume, paths).await,
-            Action::ListUpdates { volume } => self.list_updates(&volume).await,
+            } => self
+                .recover(&volume, at, may_be_empty, nested)
+                .await
+                .map(Outcome::into_any),
+            Action::FindOverlaps { volume, paths } => {
+                reply::<request::FindOverlaps>(self.find_overlaps(&volume, paths).await)
+            }
+            Action::ListUpdates { volume } => {
+                reply::<request::ListUpdates>(self.list_updates(&volume).await)
+            }
             Action::SnapshotUpdate { volumes, update } => {
-                self.snapshot_update(&volumes, &update).await
+                reply::<request::SnapshotUpdate>(self.snapshot_update(&volumes, &update).await)
             }
             Action::SnapshotForClient { volumes, start } => {
-                self.snapshot_for_client(&volumes, start).await
+                reply::<request::SnapshotForClient>(self.snapshot_for_client(&volumes, start).await)
             }
             Action::FetchUpdate {
                 destination,
                 update,
-            } => self.try_update(destination, update).await,
+            } => reply::<request::FetchUpdate>(self.try_update(destination, update).await),
             Action::InstallUpdate {
                 destination,
                 update,
-            } => self.install_update(destination, update).await,
-            Action::Retire { volume, path } => self.retire(volume, path).await,
-            Action::BackUpFiles(request) => self.back_up_files(request).await,
+            } => reply::<request::InstallUpdate>(self.install_update(destination, update).await),
+            Action::Retire { volume, path } => {
+                reply::<request::Retire>(self.retire(volume, path).await)
+            }
+            Action::BackUpFiles(request) => reply::<FileBackup>(self.back_up_files(request).await),
             Action::RestoreFiles {
                 record,
                 unrestored,
                 choice,
-            } => self.restore_files(&record, unrestored, choice).await,
-            Action::CompareFiles { record, ignored } => self.compare_files(&record, &ignored).await,
+            } => reply::<request::RestoreFiles>(
+                self.restore_files(&record, unrestored, choice).await,
+            ),
+            Action::CompareFiles { record, ignored } => {
+                reply::<request::CompareFiles>(self.compare_files(&record, &ignored).await)
+            }
             Action::CheckArrival {
                 volumes,
                 host_paths,
-            } => self.check_arrival(volumes, host_paths).await,
+            } => reply::<request::CheckArrival>(self.check_arrival(volumes, host_paths).await),
         }
     }
 
-    async fn probe(&self) -> anyhow::Result<Outcome> {
+    async fn probe(&self) -> anyhow::Result<Probed> {
         let restic = self.restic().await?;
-        Ok(Outcome {
+        Ok(Probed {
             repository_id: Some(blocking(move || restic.probe()).await?),
-            ..Outcome::default()
         })
     }
 

@@ -12,7 +12,7 @@ use sampan_volumes::position;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::plan::start::{MissedSnapshot, Shortfall};
-use sampan_volumes_backup_core::task::Outcome;
+use sampan_volumes_backup_core::task::reply::{Measured, Missed};
 use sampan_volumes_backup_repository::blocking;
 use serde_json::Value;
 
@@ -39,7 +39,7 @@ impl TaskRun<'_> {
         names: &[String],
         planned: &[Value],
         claims: &[String],
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Missed> {
         let mut volumes = Vec::new();
         for name in names {
             let volume = self.own_volume(name).await?;
@@ -58,9 +58,9 @@ impl TaskRun<'_> {
             suspects
                 .extend(blocking(move || Suspect::of(volume, is_new, is_used, &agent_dir)).await?);
         }
-        let mut outcome = Outcome::default();
+        let mut reply = Missed::default();
         if suspects.is_empty() && claims.is_empty() {
-            return Ok(outcome);
+            return Ok(reply);
         }
 
         let listed = async {
@@ -70,12 +70,12 @@ impl TaskRun<'_> {
         let copies = match listed.await {
             Ok(copies) => copies,
             Err(error) => {
-                outcome.obstacles.push(format!("{error:#}"));
+                reply.obstacles.push(format!("{error:#}"));
                 let known = suspects.iter().filter_map(|suspect| {
                     Some((suspect.survey.volume.claim_name(), suspect.known_loss()?))
                 });
-                outcome.missed = known.collect();
-                return Ok(outcome);
+                reply.missed = known.collect();
+                return Ok(reply);
             }
         };
 
@@ -84,26 +84,26 @@ impl TaskRun<'_> {
                 .of_lineage()
                 .filter(|snapshot| snapshot.host == *claim);
             if let Some(last) = own.rfind(|snapshot| snapshot.bytes > 0) {
-                outcome.missed.insert(claim.clone(), last.into());
+                reply.missed.insert(claim.clone(), last.into());
             }
         }
         blocking(move || {
             for suspect in suspects {
                 if let Some(missed) = suspect.missed(&copies, &agent_dir)? {
                     let claim = suspect.survey.volume.claim_name();
-                    outcome.missed.insert(claim, missed);
+                    reply.missed.insert(claim, missed);
                 } else if suspect.survey.is_new {
                     // The record of an earlier project, whose snapshots have expired, must not hold up this one.
                     suspect.file.reset()?;
                 }
             }
-            Ok(outcome)
+            Ok(reply)
         })
         .await
     }
 
     /// Reports the sum of the files' lengths, as a snapshot would. A volume that cannot be read is left out.
-    pub(super) async fn measure(&self, names: &[String]) -> anyhow::Result<Outcome> {
+    pub(super) async fn measure(&self, names: &[String]) -> anyhow::Result<Measured> {
         let mut sizes = BTreeMap::new();
         for name in names {
             let measured = async {
@@ -119,10 +119,7 @@ impl TaskRun<'_> {
             };
             sizes.extend(measured.await.ok().map(|bytes| (name.clone(), bytes)));
         }
-        Ok(Outcome {
-            sizes,
-            ..Outcome::default()
-        })
+        Ok(Measured { sizes })
     }
 }
 

@@ -7,22 +7,21 @@ use sampan_types::backup::NewerSnapshot;
 use sampan_types::inventory::DirectoryPosition;
 use sampan_volumes::position;
 use sampan_volumes_backup_core::plan::order;
-use sampan_volumes_backup_core::task::Outcome;
+use sampan_volumes_backup_core::task::reply::Compared;
 use sampan_volumes_backup_core::{Volume, lineage};
 use sampan_volumes_backup_repository::{blocking, branch};
 
 use crate::TaskRun;
 
 impl TaskRun<'_> {
-    pub async fn compare(&self, names: &[String]) -> anyhow::Result<Outcome> {
+    pub async fn compare(&self, names: &[String]) -> anyhow::Result<Compared> {
         let mut volumes = Vec::new();
         for name in names {
             // It may have moved meanwhile. Its backup reports any other fault.
             volumes.extend(self.own_volume(name).await.ok());
         }
-        Ok(Outcome {
+        Ok(Compared {
             newer_snapshots: self.newer_snapshots(volumes).await?,
-            ..Outcome::default()
         })
     }
 

@@ -20,7 +20,8 @@ use sampan_config::settings::NodeLink;
 use sampan_volumes_backup_core::file_key::{self, FileKeyError};
 use sampan_volumes_backup_core::file_snapshot::{FileBackup, FileChoice, FileCoverage};
 use sampan_volumes_backup_core::project_files::{ProjectFiles, RecordLocation};
-use sampan_volumes_backup_core::task::{FileReport, Outcome, SomePaths};
+use sampan_volumes_backup_core::task::reply::{Files, FilesBackedUp};
+use sampan_volumes_backup_core::task::{FileReport, SomePaths};
 use sampan_volumes_backup_repository::project_files::chunks::ChunkCipher;
 use sampan_volumes_backup_repository::{blocking, branch, if_set_up};
 
@@ -60,7 +61,7 @@ impl TaskRun<'_> {
         })
     }
 
-    pub(super) async fn back_up_files(&self, request: FileBackup) -> anyhow::Result<Outcome> {
+    pub(super) async fn back_up_files(&self, request: FileBackup) -> anyhow::Result<FilesBackedUp> {
         let Worker { settings, name, .. } = self.worker;
         let location = RecordLocation::of(&request.project, name);
         let scope = Scope {
@@ -85,9 +86,8 @@ impl TaskRun<'_> {
             let (node, revision) = (name.clone(), self.revision);
             blocking(move || store.back_up(&scope, &node, revision)).await?
         };
-        Ok(Outcome {
+        Ok(FilesBackedUp {
             file_coverage: Some(coverage),
-            ..Outcome::default()
         })
     }
 
@@ -120,7 +120,7 @@ impl TaskRun<'_> {
         record: &str,
         unrestored: Vec<PathBuf>,
         choice: FileChoice,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Files> {
         let record = self.project_files(record).await?;
         let project = record.project.clone();
         let store = self.readable_store(&project).await?;
@@ -145,7 +145,7 @@ impl TaskRun<'_> {
 
         let changed = [&restored.written[..], &restored.set_aside].concat();
         self.restart_readers(&project, &changed).await?;
-        Ok(Outcome {
+        Ok(Files {
             files: Some(FileReport {
                 written: SomePaths::of(restored.written),
                 conflicts: SomePaths::of(restored.obstructed),
@@ -155,7 +155,6 @@ impl TaskRun<'_> {
                 ..FileReport::default()
             }),
             replaced: restored.aside,
-            ..Outcome::default()
         })
     }
 
@@ -163,16 +162,16 @@ impl TaskRun<'_> {
         &self,
         record: &str,
         ignored: &[PathBuf],
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Files> {
         let mut files = self.project_files(record).await?;
         files.leave_out(ignored);
         let report = blocking(move || {
             write::locate(&files)?;
             Ok(read::compare(&files)?)
         });
-        Ok(Outcome {
+        Ok(Files {
             files: Some(report.await?),
-            ..Outcome::default()
+            ..Files::default()
         })
     }
 

@@ -13,6 +13,7 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::presence::Presence;
 use sampan_volumes_backup_core::plan::{PlanError, restore};
 use sampan_volumes_backup_core::snapshot::{Snapshot, position_of};
+use sampan_volumes_backup_core::task::reply::Recovered;
 use sampan_volumes_backup_core::task::{self, Extent, Outcome};
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::restic::Restic;
@@ -27,27 +28,29 @@ impl TaskRun<'_> {
         at: Option<Timestamp>,
         may_be_empty: bool,
         nested: Vec<PathBuf>,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Outcome<Recovered>> {
         let volume = self.own_volume(name).await?;
         let mut outcome = if volume.is_static {
             self.recover_static(volume.clone(), at, may_be_empty, nested)
                 .await?
         } else {
-            self.recover_provisioned(volume.clone(), at, may_be_empty)
-                .await?
+            Outcome::of(
+                self.recover_provisioned(volume.clone(), at, may_be_empty)
+                    .await?,
+            )
         };
         if outcome.error.is_some() {
             return Ok(outcome);
         }
 
-        if let Some(restored) = outcome.captured.first() {
+        if let Some(restored) = outcome.reply.captured.first() {
             let record = restored.snapshot.record_for(&volume.claim_name());
             self.guard()
                 .exchange_record(
                     &volume.claim,
                     &volume.path,
                     record,
-                    outcome.replaced.as_deref(),
+                    outcome.reply.replaced.as_deref(),
                 )
                 .await;
             let source = restored.snapshot.directory_position();
@@ -58,7 +61,7 @@ impl TaskRun<'_> {
         }
         // The data is there, so a repository that is down must not fail this. The next backup compares again.
         match self.newer_snapshots(vec![volume]).await {
-            Ok(newer) => outcome.newer_snapshots = newer,
+            Ok(newer) => outcome.reply.newer_snapshots = newer,
             Err(error) => tracing::warn!("cannot compare a volume with its snapshots: {error:#}"),
         }
         Ok(outcome)
@@ -69,7 +72,7 @@ impl TaskRun<'_> {
         volume: Volume,
         at: Option<Timestamp>,
         may_be_empty: bool,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Recovered> {
         let trash = self.worker.trash();
         let name = volume.name.clone();
         let path = volume.path.clone();
@@ -83,16 +86,16 @@ impl TaskRun<'_> {
             let wants_newest = at.is_none() && volume.replicated().is_none();
             return match position.filter(|_| wants_newest) {
                 Some(position) => self.replace_if_older(volume, position).await,
-                None => Ok(Outcome::default()),
+                None => Ok(Recovered::default()),
             };
         }
 
         let restic = self.restic().await?;
         let agent_dir = self.worker.settings.agent_dir();
         let captured = blocking(move || recover(&restic, &agent_dir, &volume, at, may_be_empty));
-        Ok(Outcome {
+        Ok(Recovered {
             captured: captured.await?,
-            ..Outcome::default()
+            ..Recovered::default()
         })
     }
 
@@ -101,7 +104,7 @@ impl TaskRun<'_> {
         &self,
         volume: Volume,
         position: DirectoryPosition,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Recovered> {
         let way_out = format!(
             "the directory is older than its last snapshot, which cannot be restored yet. To go on with the directory, run `sudo sampan kubectl annotate pv {} {RECOVER}-`",
             volume.name
@@ -112,10 +115,10 @@ impl TaskRun<'_> {
                 return Err(error.context(way_out));
             }
             // Nothing newer is known, so a repository that is down must not stop the app.
-            Ok(None) | Err(_) => return Ok(Outcome::default()),
+            Ok(None) | Err(_) => return Ok(Recovered::default()),
         };
         if self.is_in_use(&volume).await? {
-            return Ok(Outcome::default());
+            return Ok(Recovered::default());
         }
 
         let target = volume.clone();
@@ -132,16 +135,16 @@ impl TaskRun<'_> {
         let volume = self.own_volume(&volume.name).await?;
         if !volume.awaits_recovery() || self.is_in_use(&volume).await? {
             blocking(move || Ok(directory.discard_download()?)).await?;
-            return Ok(Outcome::default());
+            return Ok(Recovered::default());
         }
         blocking(move || {
-            Ok(Outcome {
+            Ok(Recovered {
                 replaced: directory.install(&snapshot.id, &volume.node)?,
                 captured: vec![task::Captured {
                     snapshot,
                     ..task::Captured::default()
                 }],
-                ..Outcome::default()
+                ..Recovered::default()
             })
         })
         .await

@@ -14,6 +14,7 @@ use sampan_types::keys::RECOVER;
 use sampan_util::disk;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::{PlanError, restore};
+use sampan_volumes_backup_core::task::reply::Recovered;
 use sampan_volumes_backup_core::task::{Captured, Extent, Outcome};
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::restic::Restic;
@@ -32,7 +33,7 @@ impl TaskRun<'_> {
         at: Option<Timestamp>,
         may_be_empty: bool,
         nested: Vec<PathBuf>,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Outcome<Recovered>> {
         let choices = format!(
             "To use the repository's data, run `sudo sampan volume restore {} -n {}`; to go on with the directory as it is, run `sudo sampan kubectl annotate pv {} {RECOVER}-`",
             volume.claim.name, volume.claim.namespace, volume.name
@@ -68,12 +69,15 @@ impl TaskRun<'_> {
             .await
         };
         Ok(match recovered.await {
-            Ok(captured) => Outcome {
+            Ok(captured) => Outcome::of(Recovered {
                 captured: Vec::from_iter(captured),
-                ..Outcome::default()
-            },
+                ..Recovered::default()
+            }),
             Err(error) => Outcome {
-                is_in_use,
+                reply: Recovered {
+                    is_in_use,
+                    ..Recovered::default()
+                },
                 ..Outcome::failed(failure(error))
             },
         })

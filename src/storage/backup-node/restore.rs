@@ -8,7 +8,8 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::overlap::{self, Overlap};
 use sampan_volumes_backup_core::plan::PlanError;
 use sampan_volumes_backup_core::snapshot::Snapshot;
-use sampan_volumes_backup_core::task::{Destination, Extent, Outcome};
+use sampan_volumes_backup_core::task::reply::{Fetched, Overlaps, Placed};
+use sampan_volumes_backup_core::task::{Destination, Extent};
 use sampan_volumes_backup_core::update::record::ImageRecord;
 use sampan_volumes_backup_repository::blocking;
 
@@ -20,12 +21,12 @@ impl TaskRun<'_> {
         &self,
         name: &str,
         paths: Vec<PathBuf>,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Overlaps> {
         let Some(volume) = Volume::get(&self.client, name)
             .await?
             .filter(|_| !paths.is_empty())
         else {
-            return Ok(Outcome::default());
+            return Ok(Overlaps::default());
         };
         let directory = volume.path.clone();
         let mut overlaps = blocking(move || Ok(overlap::find(&directory, &paths)?)).await?;
@@ -49,10 +50,7 @@ impl TaskRun<'_> {
                     *overlap = Overlap::HostMount(mount_point);
                 }
             }
-            Ok(Outcome {
-                overlaps,
-                ..Outcome::default()
-            })
+            Ok(Overlaps { overlaps })
         })
         .await
     }
@@ -62,7 +60,7 @@ impl TaskRun<'_> {
         destination: Destination,
         snapshot: Snapshot,
         extent: Extent,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Fetched> {
         let restic = self.restic().await?;
         let directory = self.directory(&destination).await?;
         anyhow::ensure!(
@@ -73,9 +71,8 @@ impl TaskRun<'_> {
             !directory.is_file() || extent.path.is_none(),
             "the volume is a single file, so it has no path inside"
         );
-        Ok(Outcome {
+        Ok(Fetched {
             damage: blocking(move || directory.fetch(&restic, &snapshot, &extent)).await?,
-            ..Outcome::default()
         })
     }
 
@@ -86,17 +83,17 @@ impl TaskRun<'_> {
         source: Option<DirectoryPosition>,
         record: Option<ImageRecord>,
         fill: impl FnOnce(Directory) -> anyhow::Result<Option<PathBuf>> + Send + 'static,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Placed> {
         let name = destination.volume.clone();
         let claim = ObjectKey::new(&destination.namespace, &destination.claim);
-        let outcome = self.install(destination, fill).await?;
-        if let Some(path) = &outcome.path {
+        let reply = self.install(destination, fill).await?;
+        if let Some(path) = &reply.path {
             self.guard()
-                .exchange_record(&claim, path, record, outcome.replaced.as_deref())
+                .exchange_record(&claim, path, record, reply.replaced.as_deref())
                 .await;
             self.record_filled(&name, path, source).await?;
         }
-        Ok(outcome)
+        Ok(reply)
     }
 
     /// `fill` returns where the earlier content is.
@@ -104,7 +101,7 @@ impl TaskRun<'_> {
         &self,
         destination: Destination,
         fill: impl FnOnce(Directory) -> anyhow::Result<Option<PathBuf>> + Send + 'static,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Placed> {
         self.check_is_unused(&destination).await?;
         let path = self.path_of(&destination).await?;
         let directory = self.directory(&destination).await?;
@@ -118,10 +115,9 @@ impl TaskRun<'_> {
         } else {
             self.tidy(&destination.volume, true).await;
         }
-        Ok(Outcome {
+        Ok(Placed {
             replaced,
             path: Some(path),
-            ..Outcome::default()
         })
     }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use sampan_volumes::local_storage::directory;
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::task::Outcome;
+use sampan_volumes_backup_core::task::reply::Placed;
 use sampan_volumes_backup_core::update::record::ImageRecord;
 use sampan_volumes_backup_repository::blocking;
 
@@ -12,7 +12,7 @@ use crate::TaskRun;
 use crate::fetch::Directory;
 
 impl TaskRun<'_> {
-    pub(super) async fn retire(&self, name: String, path: PathBuf) -> anyhow::Result<Outcome> {
+    pub(super) async fn retire(&self, name: String, path: PathBuf) -> anyhow::Result<Placed> {
         anyhow::ensure!(
             directory::belongs_to(&path, &name),
             "{} is not the volume's directory",
@@ -21,7 +21,7 @@ impl TaskRun<'_> {
         let has_left =
             |volume: &Volume| volume.node != self.worker.name || volume.replicated().is_some();
         let Some(volume) = Volume::get(&self.client, &name).await?.filter(has_left) else {
-            return Ok(Outcome::default());
+            return Ok(Placed::default());
         };
 
         let (claim, former) = (volume.claim.clone(), path.clone());
@@ -39,9 +39,9 @@ impl TaskRun<'_> {
                 replaced.as_deref(),
             )
             .await;
-        Ok(Outcome {
+        Ok(Placed {
             replaced,
-            ..Outcome::default()
+            ..Placed::default()
         })
     }
 }

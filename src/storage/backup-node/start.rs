@@ -13,7 +13,7 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::order;
 use sampan_volumes_backup_core::plan::source::Copies;
 use sampan_volumes_backup_core::plan::wiped::Remains;
-use sampan_volumes_backup_core::task::Outcome;
+use sampan_volumes_backup_core::task::reply::Compared;
 use sampan_volumes_backup_repository::blocking;
 
 use crate::TaskRun;
@@ -61,7 +61,7 @@ impl TaskRun<'_> {
         &self,
         names: &[String],
         new: &[String],
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Compared> {
         let mut doubtful = Vec::new();
         for name in names {
             let volume = self.own_volume(name).await?;
@@ -71,7 +71,7 @@ impl TaskRun<'_> {
             doubtful.extend(survey.filter(|survey| survey.is_doubtful));
         }
         if doubtful.is_empty() {
-            return Ok(Outcome::default());
+            return Ok(Compared::default());
         }
 
         let restic = self.restic().await?;
@@ -79,7 +79,7 @@ impl TaskRun<'_> {
         let revision = self.revision;
         blocking(move || {
             let copies = restic.copies(restic.list()?);
-            let mut outcome = Outcome::default();
+            let mut reply = Compared::default();
             for survey in doubtful {
                 let is_empty = survey.has_lost_data(&copies)?;
                 let volume = survey.volume;
@@ -91,9 +91,9 @@ impl TaskRun<'_> {
                 if let Err(error) = record_behind(&volume, &newer, &copies, &agent_dir, revision) {
                     tracing::warn!("cannot record that a volume is behind its backups: {error:#}");
                 }
-                outcome.newer_snapshots.insert(volume.name, newer);
+                reply.newer_snapshots.insert(volume.name, newer);
             }
-            Ok(outcome)
+            Ok(reply)
         })
         .await
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 use sampan_client::ObjectKey;
 use sampan_volumes::local_storage::trash::{Trash, TrashedVolume};
 use sampan_volumes_backup_core::Volume;
+use sampan_volumes_backup_core::task::reply::{Done, Placed, TrashListing};
 use sampan_volumes_backup_core::task::{Destination, Outcome};
 use sampan_volumes_backup_core::update::record::ImageRecord;
 use sampan_volumes_backup_repository::blocking;
@@ -22,8 +23,8 @@ impl Worker {
     }
 
     /// Reports the volumes of these claims, or else all.
-    pub(super) async fn list_trash(&self, claims: &[String]) -> Outcome {
-        let mut outcome = Outcome::default();
+    pub(super) async fn list_trash(&self, claims: &[String]) -> Outcome<TrashListing> {
+        let mut outcome = Outcome::<TrashListing>::default();
         let (trash, mut bytes) = (self.trash(), 0);
         let listed = blocking(move || Ok((trash.list(), trash.check_readable()))).await;
         let (all, readable) = match listed {
@@ -49,17 +50,17 @@ impl Worker {
                 ));
                 break;
             }
-            outcome.trash.push(entry);
+            outcome.reply.trash.push(entry);
         }
         outcome
     }
 }
 
 impl TaskRun<'_> {
-    pub(super) async fn delete_trashed(&self, trashed: String) -> anyhow::Result<Outcome> {
+    pub(super) async fn delete_trashed(&self, trashed: String) -> anyhow::Result<Done> {
         let trash = self.worker.trash();
         blocking(move || Ok(trash.delete(&trash.get(&trashed)?)?)).await?;
-        Ok(Outcome::default())
+        Ok(Done {})
     }
 
     pub(super) async fn install_trashed(
@@ -67,7 +68,7 @@ impl TaskRun<'_> {
         destination: Destination,
         trashed: &str,
         is_dry_run: bool,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Placed> {
         if !is_dry_run {
             self.check_is_unused(&destination).await?;
         }
@@ -93,21 +94,20 @@ impl TaskRun<'_> {
             }
             let replaced = Directory::new(&destination.volume, &path)
                 .install_trashed(&trash, &entry, is_dry_run)?;
-            let outcome = Outcome {
+            let reply = Placed {
                 replaced,
                 path: Some(path),
-                ..Outcome::default()
             };
-            Ok((outcome, record))
+            Ok((reply, record))
         });
-        let (outcome, record) = installed.await?;
-        if let Some(path) = outcome.path.as_ref().filter(|_| !is_dry_run) {
+        let (reply, record) = installed.await?;
+        if let Some(path) = reply.path.as_ref().filter(|_| !is_dry_run) {
             self.guard()
-                .exchange_record(&claim, path, record, outcome.replaced.as_deref())
+                .exchange_record(&claim, path, record, reply.replaced.as_deref())
                 .await;
             self.record_filled(&name, path, None).await?;
         }
-        Ok(outcome)
+        Ok(reply)
     }
 }
 

@@ -10,7 +10,8 @@ use sampan_client::ListParams;
 use sampan_util::file_system::share_disk;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::snapshot::Snapshot;
-use sampan_volumes_backup_core::task::{Destination, Extent, Outcome};
+use sampan_volumes_backup_core::task::reply::{Fetched, History, LocalCopies, Placed};
+use sampan_volumes_backup_core::task::{Destination, Extent};
 use sampan_volumes_backup_core::update::EMPTY_COPY;
 use sampan_volumes_backup_core::update::record::{ImageRecord, Update, UpdateKind};
 use sampan_volumes_backup_repository::blocking;
@@ -56,7 +57,7 @@ impl TaskRun<'_> {
     }
 
     /// Reports a lack of space for local copies as `is_nearly_full`, and any lack as an obstacle. The caller has locked the namespace.
-    async fn forecast_copies(&self, volumes: Vec<(Volume, Upload)>) -> anyhow::Result<Outcome> {
+    async fn forecast_copies(&self, volumes: Vec<(Volume, Upload)>) -> anyhow::Result<LocalCopies> {
         // These would not go to the repository in any case.
         let is_metered = self.guard().is_metered();
         let volumes = volumes.into_iter().map(|(volume, _)| volume);
@@ -66,14 +67,14 @@ impl TaskRun<'_> {
         // For its large stack.
         let lack =
             blocking(move || in_private_mounts(|| run.forecast(&volumes, COPY_TIMEOUT))?).await?;
-        Ok(Outcome {
+        Ok(LocalCopies {
             is_nearly_full: lack == Some(Lack::Space),
             obstacles: lack.iter().map(|lack| lack.describe().to_owned()).collect(),
-            ..Outcome::default()
+            ..LocalCopies::default()
         })
     }
 
-    pub(super) async fn list_updates(&self, name: &str) -> anyhow::Result<Outcome> {
+    pub(super) async fn list_updates(&self, name: &str) -> anyhow::Result<History> {
         let volume = self.own_volume(name).await?;
         // An update whose copy is being taken is not recorded yet.
         let _lock = lock_namespace(&volume.claim.namespace).await;
@@ -81,9 +82,8 @@ impl TaskRun<'_> {
             .guard()
             .edit(&volume.claim, &volume.path, |history| history.clone())
             .await?;
-        Ok(Outcome {
+        Ok(History {
             history: Some(history),
-            ..Outcome::default()
         })
     }
 
@@ -112,7 +112,7 @@ impl TaskRun<'_> {
         &self,
         names: &[String],
         update: &Update,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<LocalCopies> {
         let limit = match update.kind {
             UpdateKind::PendingUndo => UNDO_COPY_TIMEOUT,
             _ => COPY_TIMEOUT,
@@ -141,7 +141,7 @@ impl TaskRun<'_> {
                     blocking(move || copy.remove(&agent_dir)).await?;
                 }
             }
-            return Ok(Outcome::default());
+            return Ok(LocalCopies::default());
         }
         let unprotected = guard
             .snapshot(
@@ -153,9 +153,9 @@ impl TaskRun<'_> {
                 self.fallback(Instant::now() + UPLOAD_TIMEOUT),
             )
             .await?;
-        Ok(Outcome {
+        Ok(LocalCopies {
             unprotected,
-            ..Outcome::default()
+            ..LocalCopies::default()
         })
     }
 
@@ -164,12 +164,12 @@ impl TaskRun<'_> {
         &self,
         destination: Destination,
         id: String,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Fetched> {
         let volume = self.own_volume(&destination.volume).await?;
         let directory = self.directory(&destination).await?;
         if id == EMPTY_COPY {
             blocking(move || directory.fetch_empty(&id)).await?;
-            return Ok(Outcome::default());
+            return Ok(Fetched::default());
         }
         // Filling a replicated volume evicts no Pod.
         let reserve = match volume.replicated() {
@@ -194,7 +194,7 @@ impl TaskRun<'_> {
         if let Some((data, copy)) = blocking(readable).await? {
             let (id, own, control) = (id.clone(), reserve.clone(), self.control.clone());
             match blocking(move || directory.fetch_copy(&data, &id, &own, &control)).await {
-                Ok(()) => return Ok(Outcome::default()),
+                Ok(()) => return Ok(Fetched::default()),
                 Err(_)
                     if copy.upload != Upload::Never
                         && self.has_to_reuse(&volume, &copy.snapshot, &reserve).await =>
@@ -220,7 +220,7 @@ impl TaskRun<'_> {
             .context("the snapshot from before the update has expired, or was never uploaded")?;
         self.download_update(&destination, &volume, restic, snapshot)
             .await?;
-        Ok(Outcome::default())
+        Ok(Fetched::default())
     }
 
     /// Downloads all of a snapshot, or only the files that have changed since if the disk has no space for that.
@@ -281,7 +281,7 @@ impl TaskRun<'_> {
         &self,
         destination: Destination,
         id: String,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<Placed> {
         let volume = self.own_volume(&destination.volume).await?;
         let node = self.worker.name.clone();
         let (agent_dir, present) = (self.worker.settings.agent_dir(), volume.clone());
@@ -298,20 +298,15 @@ impl TaskRun<'_> {
             }
             Ok(replaced)
         };
-        let outcome = self.install(destination, fill).await?;
+        let reply = self.install(destination, fill).await?;
 
         let guard = self.guard();
         guard
-            .exchange_record(
-                &volume.claim,
-                &volume.path,
-                None,
-                outcome.replaced.as_deref(),
-            )
+            .exchange_record(&volume.claim, &volume.path, None, reply.replaced.as_deref())
             .await;
         guard
             .edit(&volume.claim, &volume.path, ImageRecord::finish_undo)
             .await?;
-        Ok(outcome)
+        Ok(reply)
     }
 }

@@ -9,7 +9,7 @@ use sampan_client::{ObjectKey, pod};
 use sampan_kubelet::updates::{ImageUse, RunKind};
 use sampan_types::app::is_of_instance;
 use sampan_types::backup::UNPROTECTED;
-use sampan_volumes_backup_core::task::Outcome;
+use sampan_volumes_backup_core::task::reply::LocalCopies;
 use sampan_volumes_backup_core::update::client::{ClientStart, Notify, StartNotice, StartResponse};
 use sampan_volumes_backup_core::update::gate::ContainerStart;
 use sampan_volumes_backup_core::update::record::Update;
@@ -127,7 +127,7 @@ impl TaskRun<'_> {
         &self,
         names: &[String],
         start: ClientStart,
-    ) -> anyhow::Result<Outcome> {
+    ) -> anyhow::Result<LocalCopies> {
         let deadline = match self.received {
             Some(received) => received + Duration::from_millis(start.wait_millis).min(COPY_TIMEOUT),
             // It has outlasted a restart of this node, so the image may have started.
@@ -167,7 +167,7 @@ impl TaskRun<'_> {
         {
             update.id = start.id;
         }
-        Ok(Outcome {
+        Ok(LocalCopies {
             unprotected: guard
                 .snapshot(
                     updated,
@@ -178,7 +178,7 @@ impl TaskRun<'_> {
                     self.fallback(deadline),
                 )
                 .await?,
-            ..Outcome::default()
+            ..LocalCopies::default()
         })
     }
 }

@@ -10,7 +10,8 @@ use sampan_config::Settings;
 use sampan_kubelet::eviction::{EvictionPolicy, Signal};
 use sampan_replication::agent::DiskSpace;
 use sampan_volumes::deadline;
-use sampan_volumes_backup_core::task::{Outcome, Progress};
+use sampan_volumes_backup_core::task::Progress;
+use sampan_volumes_backup_core::task::reply::TrashSpace;
 
 const MAX_HEADROOM_BYTES: u64 = 5 << 30;
 const MAX_MARGIN_BYTES: u64 = 512 << 20;
@@ -182,13 +183,12 @@ impl Reserve {
 }
 
 /// Says whether the trash would delete a volume at this path at once. A relative one is below the agent directory.
-pub async fn check_trash_space(settings: &Settings, path: PathBuf) -> anyhow::Result<Outcome> {
+pub async fn check_trash_space(settings: &Settings, path: PathBuf) -> anyhow::Result<TrashSpace> {
     let reserve = Reserve::of(settings);
     let path = settings.agent_dir().join(path);
     deadline::check(&path).await?;
-    Ok(Outcome {
+    Ok(TrashSpace {
         is_nearly_full: crate::blocking(move || Ok(reserve.is_near(&path))).await?,
-        ..Outcome::default()
     })
 }
 

@@ -16,6 +16,7 @@ use sampan_pki::files::{create_private_dir, write_atomic};
 use sampan_util::disk;
 use sampan_volumes_backup_core::plan::lock::WatchedLocks;
 use sampan_volumes_backup_core::random_id;
+use sampan_volumes_backup_core::task::reply::Ended;
 use sampan_volumes_backup_core::task::{self, Action};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -177,7 +178,7 @@ async fn query_node(client: &Client, name: &str, holders: &[String]) -> Option<V
             tokio::time::sleep(POLL_INTERVAL).await;
             let node: Node = client.get(None, name).await.ok()?;
             if let Some(outcome) = task::report(&node, &id).and_then(|report| report.outcome) {
-                return Some(outcome.ended);
+                return Some(outcome.read::<Ended>().reply.ended);
             }
         }
     };

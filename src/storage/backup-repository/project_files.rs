@@ -15,6 +15,7 @@ use sampan_volumes_backup_core::plan::unreadable::UnreadableSnapshots;
 use sampan_volumes_backup_core::project_files::RecordLocation;
 use sampan_volumes_backup_core::snapshot::Snapshot;
 use sampan_volumes_backup_core::task::Outcome;
+use sampan_volumes_backup_core::task::reply::FilesBackedUp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -58,7 +59,7 @@ impl FileStatus {
     }
 
     /// The status after one more backup.
-    pub fn after(self, outcome: &Outcome, now: Timestamp) -> Self {
+    pub fn after(self, outcome: &Outcome<FilesBackedUp>, now: Timestamp) -> Self {
         match &outcome.error {
             Some(error) => Self {
                 status: self.status.failed(now, error.clone()),
@@ -66,7 +67,7 @@ impl FileStatus {
             },
             None => Self {
                 status: Status::succeeded(now),
-                coverage: outcome.file_coverage.clone(),
+                coverage: outcome.reply.file_coverage.clone(),
             },
         }
     }

@@ -8,7 +8,6 @@ use sampan_message::Untrusted;
 use sampan_types::release::{self, NodeLacks};
 use sampan_volumes_backup_core::file_snapshot::{FileBackup, FileCoverage, SINCE};
 use sampan_volumes_backup_core::project_files::RecordLocation;
-use sampan_volumes_backup_core::task::{Action, Outcome};
 use sampan_volumes_backup_core::{Volume, file_key};
 use sampan_volumes_backup_repository::config::Config;
 use sampan_volumes_backup_repository::project_files::FileStatus;
@@ -64,7 +63,7 @@ pub async fn back_up_files(
         is_dry_run,
         ..FileBackup::new(project, &Volume::list(client).await?)
     };
-    let outcome = tasks.outcome_of(&record.node, Action::BackUpFiles(request));
+    let outcome = tasks.outcome_of(&record.node, request);
     let outcome = outcome.await?;
     if !is_dry_run {
         let status = config
@@ -72,12 +71,10 @@ pub async fn back_up_files(
             .after(&outcome, Timestamp::now());
         Config::write(client, FileStatus::change(project, Some(&status))).await?;
     }
-    match outcome {
-        Outcome {
-            error: Some(error), ..
-        } => Err(TaskError::Failed(error).into()),
-        outcome => Ok(outcome.file_coverage),
-    }
+    Ok(outcome
+        .into_result()
+        .map_err(TaskError::Failed)?
+        .file_coverage)
 }
 
 /// Fails if the project runs on a directory that has moved since its last `up`. A restore would fill the former one.

@@ -4,7 +4,8 @@ use anyhow::Context as _;
 use sampan_client::Client;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::Source;
-use sampan_volumes_backup_core::task::{Destination, Outcome};
+use sampan_volumes_backup_core::task::Destination;
+use sampan_volumes_backup_core::task::reply::Placed;
 
 use crate::{AppContents, Dialog, RestoredVolume, Tasks};
 
@@ -18,7 +19,7 @@ pub(crate) async fn install(
     app: Option<&AppContents>,
 ) -> anyhow::Result<RestoredVolume> {
     let action = source.install_action(destination.clone());
-    let Outcome { path, replaced, .. } = tasks.run(node, action).await?;
+    let Placed { path, replaced } = tasks.run(node, action).await?;
     let path = path.filter(|path| {
         sampan_volumes::local_storage::directory::belongs_to(path, &destination.volume)
     });

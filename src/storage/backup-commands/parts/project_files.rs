@@ -15,7 +15,7 @@ use sampan_volumes_backup_core::file_snapshot::{FileChoice, FileCoverage};
 use sampan_volumes_backup_core::project_files::{
     ProjectFiles, RecordError, RecordLocation, grant_to_home, is_below,
 };
-use sampan_volumes_backup_core::task::{Action, FileReport, SomePaths};
+use sampan_volumes_backup_core::task::{FileReport, SomePaths, request};
 use sampan_volumes_backup_core::workloads::target;
 use sampan_volumes_backup_core::{Volume, file_key};
 use sampan_volumes_backup_node::project_files::read::{self, Reading};
@@ -278,7 +278,7 @@ pub(crate) async fn restore_files_on(
                 .recovery()
                 .is_some_and(|state| state != RECOVER_IN_USE)
     });
-    let action = Action::RestoreFiles {
+    let action = request::RestoreFiles {
         record: record.name.clone(),
         unrestored: volumes.into_iter().map(|volume| volume.path).collect(),
         choice: choice.clone(),
@@ -322,7 +322,7 @@ pub(crate) async fn compare_files(
     record: &RecordLocation,
     ignored: &[PathBuf],
 ) -> anyhow::Result<FileReport> {
-    let action = Action::CompareFiles {
+    let action = request::CompareFiles {
         record: record.name.clone(),
         ignored: ignored.to_vec(),
     };

@@ -11,7 +11,9 @@ use sampan_client::{Client, Error, ListParams, Waiter};
 use sampan_message::Untrusted;
 use sampan_types::release::NodeLacks;
 use sampan_volumes_backup_core::plan::source::Source;
-use sampan_volumes_backup_core::task::{self, Action, Damage, Destination, Outcome};
+use sampan_volumes_backup_core::task::{
+    self, Action, Damage, Destination, Outcome, Request, request,
+};
 use sampan_volumes_backup_core::update::record::ImageRecord;
 use sampan_volumes_backup_core::{Volume, outage};
 use sampan_volumes_backup_repository::config::Config;
@@ -59,19 +61,21 @@ impl Tasks {
         }
     }
 
-    pub(crate) async fn run(&self, node: &str, action: Action) -> Result<Outcome, TaskError> {
-        let mut outcome = self.outcome_of(node, action).await?;
-        outcome
-            .error
-            .take()
-            .map_or(Ok(outcome), |error| Err(TaskError::Failed(error)))
-    }
-
-    pub(crate) async fn outcome_of(
+    pub(crate) async fn run<R: Request>(
         &self,
         node: &str,
-        action: Action,
-    ) -> Result<Outcome, TaskError> {
+        request: R,
+    ) -> Result<R::Reply, TaskError> {
+        let outcome = self.outcome_of(node, request).await?;
+        outcome.into_result().map_err(TaskError::Failed)
+    }
+
+    pub(crate) async fn outcome_of<R: Request>(
+        &self,
+        node: &str,
+        request: R,
+    ) -> Result<Outcome<R::Reply>, TaskError> {
+        let action = request.into_action();
         action.require(&ready_node(&self.client, node).await?)?;
         if let Action::Backup { volumes, .. } = &action {
             self.publish_pause(volumes).await?;
@@ -80,7 +84,7 @@ impl Tasks {
         *self.awaited.lock() = Some((node.to_owned(), id.clone()));
         let outcome = self.wait_for_task(node, &id).await;
         task::remove(&self.client, node, &id).await?;
-        outcome
+        Ok(outcome?.read())
     }
 
     /// Tells the node of these volumes for how long it may pause their databases.
@@ -172,7 +176,7 @@ impl Tasks {
 
     /// A machine that has just died is still Ready.
     pub(crate) async fn is_alive(&self, node: &str) -> Result<bool, TaskError> {
-        match self.run(node, Action::Ping).await {
+        match self.run(node, request::Ping {}).await {
             Err(TaskError::Node(NodeError::NotReady(_))) => Ok(false),
             pinged => pinged.map(|_| true),
         }
@@ -192,7 +196,7 @@ impl Tasks {
     }
 
     pub(crate) async fn image_record(&self, volume: &Volume) -> Result<ImageRecord, TaskError> {
-        let action = Action::ListUpdates {
+        let action = request::ListUpdates {
             volume: volume.name.clone(),
         };
         self.run(&volume.node, action)
@@ -203,7 +207,7 @@ impl Tasks {
 
     /// Returns once the node has seen its path holds, and has retired its old directories.
     pub(crate) async fn sync_with(&self, node: &str, volume: &Volume) -> Result<(), TaskError> {
-        let action = Action::FindOverlaps {
+        let action = request::FindOverlaps {
             volume: volume.name.clone(),
             paths: Vec::new(),
         };

@@ -7,7 +7,7 @@ use sampan_message::Title;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::overlap::Overlap;
 use sampan_volumes_backup_core::plan::users::{Mount, VolumeUser, batches};
-use sampan_volumes_backup_core::task::Action;
+use sampan_volumes_backup_core::task::request;
 
 use crate::parts::node::NodeError;
 use crate::parts::tasks::TaskError;
@@ -69,7 +69,7 @@ async fn overlaps(
     }
     let mut overlaps = BTreeMap::new();
     for batch in batches(paths.clone()) {
-        let action = Action::FindOverlaps {
+        let action = request::FindOverlaps {
             volume: volume.name.clone(),
             paths: batch,
         };

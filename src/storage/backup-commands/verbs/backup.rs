@@ -5,7 +5,7 @@ use sampan_client::{Client, ObjectKey};
 use sampan_message::{Title, Untrusted, command};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::snapshot::Snapshot;
-use sampan_volumes_backup_core::task::{Action, Captured, Outcome};
+use sampan_volumes_backup_core::task::{Captured, Outcome, request};
 use sampan_volumes_backup_core::{Volume, group_of, names, record};
 use sampan_volumes_backup_repository::blocking;
 use sampan_volumes_backup_repository::config::Config;
@@ -100,7 +100,7 @@ pub(crate) async fn capture(
     let outcome = tasks
         .outcome_of(
             node,
-            Action::Backup {
+            request::Backup {
                 chosen: chosen.map(|volume| volume.name.clone()).collect(),
                 volumes: names(volumes),
                 max_pause_millis,
@@ -108,11 +108,11 @@ pub(crate) async fn capture(
         )
         .await;
     let mut outcome = outcome.unwrap_or_else(|error| Outcome::failed(format!("{error:#}")));
-    for captured in &mut outcome.captured {
+    for captured in &mut outcome.reply.captured {
         captured.snapshot.packed_record = std::mem::take(&mut captured.record);
     }
     record(client, node, &names(volumes), &outcome).await?;
-    outcome.error.map_or(Ok(outcome.captured), |error| {
+    outcome.error.map_or(Ok(outcome.reply.captured), |error| {
         Err(anyhow::anyhow!("{}", Untrusted::from_node(&error)))
     })
 }
@@ -177,7 +177,7 @@ pub async fn probe_repository(cluster: &Cluster, tasks: &Tasks) -> anyhow::Resul
         command!("sampan restore --from REPOSITORY --at {}", one.time)
     )));
     for node in nodes {
-        match tasks.run(&node, Action::Probe).await {
+        match tasks.run(&node, request::Probe {}).await {
             Ok(outcome) if outcome.repository_id.as_ref() == Some(&id) => {}
             Ok(_) => warnings.push(format!("node {node} finds a different repository at that address; its volumes could not be restored from this one")),
             Err(error) => warnings.push(format!("the test of the repository failed: {error:#}")),

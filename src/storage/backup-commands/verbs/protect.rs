@@ -7,7 +7,8 @@ use anyhow::Context as _;
 use sampan_client::{ObjectKey, Recorder};
 use sampan_message::{Untrusted, command};
 use sampan_volumes_backup_core::Volume;
-use sampan_volumes_backup_core::task::{Action, Outcome};
+use sampan_volumes_backup_core::task::reply::LocalCopies;
+use sampan_volumes_backup_core::task::request;
 use sampan_volumes_backup_core::update::record::{Update, UpdateKind};
 use sampan_volumes_backup_core::update::{has_opted_out, max_pause, warn_unprotected};
 
@@ -105,11 +106,11 @@ impl Admin {
     pub(crate) async fn forecast_copies(
         &self,
         volumes: &[Volume],
-    ) -> anyhow::Result<Vec<(Vec<ObjectKey>, Outcome)>> {
+    ) -> anyhow::Result<Vec<(Vec<ObjectKey>, LocalCopies)>> {
         let mut forecasts = Vec::new();
         for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
             let own = || volumes.iter().filter(|volume| volume.node == *node);
-            let action = Action::SnapshotUpdate {
+            let action = request::SnapshotUpdate {
                 volumes: own().map(|volume| volume.name.clone()).collect(),
                 update: Update {
                     kind: UpdateKind::Forecast,
@@ -196,7 +197,7 @@ pub(crate) async fn snapshot_update(
     let mut failures = Vec::new();
     for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
         let own = volumes.iter().filter(|volume| volume.node == *node);
-        let action = Action::SnapshotUpdate {
+        let action = request::SnapshotUpdate {
             volumes: own.map(|volume| volume.name.clone()).collect(),
             update: update.clone(),
         };

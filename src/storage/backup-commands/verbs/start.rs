@@ -9,7 +9,7 @@ use std::time::Duration;
 use sampan_types::backup::{NewerSnapshot, Status};
 use sampan_types::keys;
 use sampan_volumes_backup_core::schedule::Frequency;
-use sampan_volumes_backup_core::task::Action;
+use sampan_volumes_backup_core::task::request;
 use sampan_volumes_backup_core::{Volume, annotate, names, random_id};
 use sampan_volumes_backup_repository::config::Config;
 use serde_json::json;
@@ -43,7 +43,7 @@ pub async fn check_start(
                 .cloned(),
         );
         let new = own.iter().filter(|volume| is_new(volume));
-        let action = Action::CheckStart {
+        let action = request::CheckStart {
             volumes: names(&own),
             new: new.map(|volume| volume.name.clone()).collect(),
         };

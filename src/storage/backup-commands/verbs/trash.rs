@@ -9,7 +9,7 @@ use sampan_volumes::claim_name;
 use sampan_volumes::local_storage::trash::TrashedVolume;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::{Copies, Source};
-use sampan_volumes_backup_core::task::{Action, Outcome};
+use sampan_volumes_backup_core::task::{Outcome, request};
 
 use crate::parts::replicated::purge_replicated;
 use crate::verbs::unclaimed::delete_released;
@@ -41,7 +41,7 @@ pub(crate) async fn copies_in_trash(
         claims.is_empty() || claims.iter().any(|claim| claim_name(claim) == entry.claim)
     });
     for node in cluster.node_names().await? {
-        let action = Action::ListTrash {
+        let action = request::ListTrash {
             claims: claims.iter().map(claim_name).collect(),
         };
         let outcome = tasks
@@ -54,7 +54,7 @@ pub(crate) async fn copies_in_trash(
             silent_nodes.push(node.clone());
         }
         // A node speaks only for itself.
-        all.extend(outcome.trash.into_iter().map(|entry| TrashedVolume {
+        all.extend(outcome.reply.trash.into_iter().map(|entry| TrashedVolume {
             node: node.clone(),
             ..entry
         }));
@@ -93,7 +93,7 @@ pub(crate) async fn delete_trashed(
     tasks
         .run(
             &entry.node,
-            Action::DeleteTrashed {
+            request::DeleteTrashed {
                 trashed: entry.volume.clone(),
             },
         )

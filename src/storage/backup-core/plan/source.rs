@@ -18,7 +18,9 @@ use super::selection::Selection;
 use super::unreadable::UnreadableSnapshots;
 use crate::listing::Listing;
 use crate::snapshot::{CLUSTER, Snapshot};
-use crate::task::{Action, Destination, Extent};
+use crate::task::reply::{Fetched, Placed};
+use crate::task::request::{self, OneOf};
+use crate::task::{Destination, Extent};
 use crate::{Volume, lineage};
 
 pub enum Source {
@@ -66,58 +68,59 @@ impl Source {
         self.replicated().is_some() || (is_whole && volume.replicated().is_some())
     }
 
-    pub fn fetch_action(&self, destination: Destination) -> Option<Action> {
+    pub fn fetch_action(&self, destination: Destination) -> Option<OneOf<Fetched>> {
         Some(match self {
-            Self::Snapshot(snapshot, extent) if *extent == Extent::default() => Action::Fetch {
-                destination,
-                snapshot: snapshot.clone(),
-            },
-            Self::Snapshot(snapshot, extent) => Action::FetchPart {
+            Self::Snapshot(snapshot, extent) if *extent == Extent::default() => {
+                OneOf::new(request::Fetch {
+                    destination,
+                    snapshot: snapshot.clone(),
+                })
+            }
+            Self::Snapshot(snapshot, extent) => OneOf::new(request::FetchPart {
                 destination,
                 snapshot: snapshot.clone(),
                 extent: extent.clone(),
-            },
-            Self::Trash(entry) => Action::InstallTrashed {
+            }),
+            Self::Trash(entry) => OneOf::new(request::CheckTrashed {
                 destination,
                 trashed: entry.volume.clone(),
-                is_dry_run: true,
-            },
-            Self::BeforeUpdate(id) => Action::FetchUpdate {
+            }),
+            Self::BeforeUpdate(id) => OneOf::new(request::FetchUpdate {
                 destination,
                 update: id.clone(),
-            },
+            }),
             Self::Empty(_) => return None,
         })
     }
 
-    pub fn install_action(&self, destination: Destination) -> Action {
+    pub fn install_action(&self, destination: Destination) -> OneOf<Placed> {
         match self {
             Self::Snapshot(
                 snapshot,
                 Extent {
                     path: Some(path), ..
                 },
-            ) => Action::InstallPath {
+            ) => OneOf::new(request::InstallPath {
                 destination,
                 snapshot_id: snapshot.id.clone(),
                 path: path.clone(),
-            },
-            Self::Snapshot(snapshot, _) => Action::Install {
+            }),
+            Self::Snapshot(snapshot, _) => OneOf::new(request::Install {
                 record: snapshot.record_for(&destination.claim_name()).map(Box::new),
                 destination,
                 snapshot_id: snapshot.id.clone(),
                 position: Some(snapshot.directory_position()),
-            },
-            Self::Trash(entry) => Action::InstallTrashed {
+            }),
+            Self::Trash(entry) => OneOf::new(request::InstallTrashed {
                 destination,
                 trashed: entry.volume.clone(),
                 is_dry_run: false,
-            },
-            Self::BeforeUpdate(id) => Action::InstallUpdate {
+            }),
+            Self::BeforeUpdate(id) => OneOf::new(request::InstallUpdate {
                 destination,
                 update: id.clone(),
-            },
-            Self::Empty(_) => Action::InstallEmpty { destination },
+            }),
+            Self::Empty(_) => OneOf::new(request::InstallEmpty { destination }),
         }
     }
 }

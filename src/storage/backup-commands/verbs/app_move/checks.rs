@@ -10,7 +10,7 @@ use sampan_volumes_backup_core::plan::app_move::{self, AppMove, MoveFacts, Refus
 use sampan_volumes_backup_core::plan::relocate::MovePlan;
 use sampan_volumes_backup_core::plan::users::other_writers;
 use sampan_volumes_backup_core::project_files::ProjectFiles;
-use sampan_volumes_backup_core::task::{Action, ArrivingVolume, SomePaths};
+use sampan_volumes_backup_core::task::{ArrivingVolume, SomePaths, request};
 use sampan_volumes_backup_core::update::workload::{Images, is_top};
 
 use super::Journey;
@@ -193,7 +193,7 @@ pub(super) async fn check_destination(
             .unwrap_or(0);
         volumes.push(arriving(volume, bytes, journey.is_resumed));
     }
-    let action = Action::CheckArrival {
+    let action = request::CheckArrival {
         volumes,
         host_paths: Vec::from_iter(journey.plan.host_paths.iter().cloned()),
     };

@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_message::{Title, command};
 use sampan_types::replicated::{ReplicatedVolume, Spec};
 use sampan_volumes::local_storage::{self, directory};
-use sampan_volumes_backup_core::task::{Action, Destination};
+use sampan_volumes_backup_core::task::Destination;
+use sampan_volumes_backup_core::task::request::{self, OneOf};
 use sampan_volumes_backup_core::{Volume, foreign};
 use sampan_volumes_replicated as replicated;
 use serde_json::json;
@@ -156,14 +157,14 @@ impl<'a> Converter<'a> {
             },
         );
         let action = match self.origin {
-            Origin::Foreign => Action::Import {
+            Origin::Foreign => OneOf::new(request::Import {
                 volume,
                 destination,
-            },
-            _ => Action::Copy {
+            }),
+            _ => OneOf::new(request::Copy {
                 volume,
                 destination,
-            },
+            }),
         };
         self.path = tasks
             .run(&source.node, action)
@@ -324,7 +325,7 @@ impl Runner<Hold> for Converter<'_> {
                 let Volume {
                     name, node, path, ..
                 } = &self.volume;
-                let retire = Action::Retire {
+                let retire = request::Retire {
                     volume: name.clone(),
                     path: path.clone(),
                 };

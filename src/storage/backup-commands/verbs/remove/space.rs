@@ -10,7 +10,7 @@ use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::removal::RemovalPlan;
 use sampan_volumes_backup_core::plan::removal::space::{self, Backups, EndangeredVolume};
 use sampan_volumes_backup_core::schedule::Frequency;
-use sampan_volumes_backup_core::task::Action;
+use sampan_volumes_backup_core::task::request;
 
 use super::goes_to_trash;
 use crate::{Cluster, Tasks};
@@ -28,7 +28,7 @@ pub(super) async fn check_trash_space(
     let mut endangered = Vec::new();
     for (volume, frequency) in volumes {
         for (node, path) in disks_of(&cluster.client, &volume).await? {
-            let error = match tasks.run(&node, Action::CheckTrashSpace { path }).await {
+            let error = match tasks.run(&node, request::CheckTrashSpace { path }).await {
                 Ok(outcome) if !outcome.is_nearly_full => continue,
                 Ok(_) => None,
                 Err(error) => Some(format!("{error:#}")),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sampan_client::ObjectKey;
 use sampan_volumes_backup_core::plan::source::Source;
-use sampan_volumes_backup_core::task::Action;
+use sampan_volumes_backup_core::task::request;
 
 use super::steps::Facts;
 use crate::Tasks;
@@ -39,7 +39,7 @@ pub(super) async fn describe(tasks: &Tasks, facts: &Facts) -> BTreeMap<ObjectKey
         }
         let own = volumes().filter(|volume| volume.node == *node);
         let volumes = own.map(|volume| volume.name.clone()).collect();
-        match tokio::time::timeout(TIMEOUT, tasks.run(node, Action::Measure { volumes })).await {
+        match tokio::time::timeout(TIMEOUT, tasks.run(node, request::Measure { volumes })).await {
             Ok(outcome) => present.extend(outcome.unwrap_or_default().sizes),
             Err(_) => tasks.cancel().await,
         }

@@ -9,7 +9,8 @@ use sampan_volumes::claim_name;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::source::{Copies, Source};
 use sampan_volumes_backup_core::plan::start::MissedSnapshot;
-use sampan_volumes_backup_core::task::{Action, Outcome};
+use sampan_volumes_backup_core::task::reply::Missed;
+use sampan_volumes_backup_core::task::{Outcome, request};
 use sampan_volumes_backup_repository::config::Config;
 use serde_json::Value;
 
@@ -115,7 +116,7 @@ pub async fn find_newer_data(
         let key = |name: &str| claim_name(&ObjectKey::new(starting.namespace, name));
         let existing = request.volumes.iter().map(|volume| &*volume.claim.name);
         let directories = Vec::from_iter(existing.chain(request.planned.iter().map(|new| new.0)));
-        let action = Action::FindNewerData {
+        let action = request::FindNewerData {
             volumes: sampan_volumes_backup_core::names(&request.volumes),
             planned: request.planned.iter().map(|new| new.1.clone()).collect(),
             claims: request.claims.iter().map(|name| key(name)).collect(),
@@ -126,7 +127,7 @@ pub async fn find_newer_data(
             findings.unchecked.extend(names);
         }
         let mut outcome = answer.unwrap_or_else(|error| Outcome::failed(error.to_string()));
-        let failure = outcome.error.as_ref().or(outcome.obstacles.first());
+        let failure = outcome.error.as_ref().or(outcome.reply.obstacles.first());
         if let Some(failure) = failure {
             admin.dialog.note(&format!(
                 "warning: cannot tell whether the backups have newer data than the project: {}",
@@ -142,12 +143,16 @@ pub async fn find_newer_data(
                     snapshot,
                     ..MissedSnapshot::default()
                 };
-                outcome.missed.entry(volume.claim_name()).or_insert(behind);
+                outcome
+                    .reply
+                    .missed
+                    .entry(volume.claim_name())
+                    .or_insert(behind);
             }
         }
         for name in directories.iter().chain(&request.claims) {
             let is_directory = directories.contains(name);
-            let found = match outcome.missed.remove(&key(name)) {
+            let found = match outcome.reply.missed.remove(&key(name)) {
                 Some(missed) if is_directory => NewerData::OfDirectory(missed),
                 Some(missed) => NewerData::OfDeletedVolume(describe_snapshot(&missed)),
                 None if !is_listed && !is_directory && config.deleted().has_claim(&key(name)) => {
@@ -238,7 +243,11 @@ async fn requests<'a>(
     Ok(requests)
 }
 
-async fn query(admin: &Admin, node: &str, action: Action) -> Result<Outcome, TaskError> {
+async fn query(
+    admin: &Admin,
+    node: &str,
+    action: request::FindNewerData,
+) -> Result<Outcome<Missed>, TaskError> {
     match tokio::time::timeout(TIMEOUT, admin.tasks.outcome_of(node, action)).await {
         Ok(outcome) => outcome,
         Err(_) => {

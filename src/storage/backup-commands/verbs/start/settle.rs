@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sampan_client::ObjectKey;
-use sampan_volumes_backup_core::task::Action;
+use sampan_volumes_backup_core::task::request;
 use sampan_volumes_backup_core::{Volume, names};
 
 use crate::parts::tasks::TaskError;
@@ -70,7 +70,7 @@ pub async fn accept_directories(
         let mut own = volumes.clone();
         own.retain(|volume| volume.node == *node);
         let volumes = names(&own);
-        match admin.tasks.run(node, Action::AcceptData { volumes }).await {
+        match admin.tasks.run(node, request::AcceptData { volumes }).await {
             // Expires in 0.10: a node of 0.8 keeps no Pod waiting for its data, so there is nothing to accept.
             Ok(_) | Err(TaskError::NodeLacks(_)) => {}
             Err(error) => return Err(error.into()),

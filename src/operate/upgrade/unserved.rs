@@ -8,8 +8,6 @@ use serde_json::Value;
 
 /// How many objects of one kind are named.
 const MAX_NAMED: usize = 10;
-/// Every cluster publishes a bundle for this signer by itself.
-const OWN_SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
 
 /// The Kubernetes minor in the output of `sampan version`.
 pub fn minor_in(version: &str) -> Option<u32> {
@@ -36,7 +34,7 @@ pub(super) async fn warnings(transport: &dyn Transport, version: &str) -> Vec<St
     if !lines.is_empty() {
         let heading = format!(
             "warning: Kubernetes 1.{minor} does not serve these objects and fields. They stay stored, but do not rely on them \
-             until you upgrade again; new Pods with such volume sources are refused or lose them:"
+             until you upgrade again; new Pods with such fields are refused or lose them:"
         );
         lines.insert(0, heading);
     }
@@ -61,7 +59,7 @@ async fn unserved(transport: &dyn Transport, def: &ResourceDef) -> anyhow::Resul
     for item in transport.list(request).await?.items {
         let object: Value = serde_json::from_slice(&item)?;
         let additions = skew::additions_in(def.group(), &def.kind, &object);
-        if !additions.is_empty() && text(&object, &["spec", "signerName"]) != OWN_SIGNER {
+        if !additions.is_empty() {
             let name = ["namespace", "name"]
                 .map(|field| text(&object, &["metadata", field]))
                 .join("/");

@@ -218,18 +218,9 @@ fn one_of_three_servers_is_upgraded_only_while_the_others_have_a_quorum() {
     assert!(said.contains("server s2 is being upgraded"), "{said}");
     run(&mut machine.kubectl(KUBECONFIG, "delete -f /var/lib/lease.yaml"));
 
-    let create_rule = |name: &str| {
-        let rule = serde_json::json!({"apiVersion": "resource.k8s.io/v1", "kind": "DeviceTaintRule",
-            "metadata": {"name": name}, "spec": {"taint": {"key": "k", "effect": "None"}}});
-        machine.shell(&format!("echo '{rule}' >/var/lib/rule.json"));
-        machine.kubectl(KUBECONFIG, "create --validate=false -f /var/lib/rule.json")
-    };
-    let records = |verb: &str| {
-        let line = format!("{verb} leases -n kube-system -l sampan.io/kubernetes-minor -o name");
-        run(&mut machine.kubectl(KUBECONFIG, &line))
-    };
     eventually("each server has recorded its version", || {
-        let names = records("get");
+        let line = "get leases -n kube-system -l sampan.io/kubernetes-minor -o name";
+        let names = run(&mut machine.kubectl(KUBECONFIG, line));
         (names.lines().count() == 3).then_some(()).ok_or(names)
     });
 
@@ -238,18 +229,8 @@ fn one_of_three_servers_is_upgraded_only_while_the_others_have_a_quorum() {
     let said = fails(&mut machine.sampan(&["upgrade", &new]));
     assert!(said.contains("would lose its quorum"), "{said}");
 
-    // A server that is down holds up new kinds only if it has left no record, as older releases do not.
-    run(&mut create_rule("a"));
-    records("delete");
-    let said = fails(&mut create_rule("b"));
-    assert!(said.contains("upgrade s3 (it does not respond"), "{said}");
-
     let _third = join(3);
     wait_for("3 of 3 voters up");
-    run(&mut create_rule("b"));
-    machine.shell("printf '#!/bin/sh\\necho \"sampan 0.8.0 (Kubernetes v1.36)\"' >/var/lib/old");
-    let said = run(&mut machine.sampan(&["upgrade", "--check", "/var/lib/old"]));
-    assert!(said.contains("DeviceTaintRule b: this kind"), "{said}");
 
     let said = run(&mut machine.sampan(&["upgrade", &new]));
     assert!(said.contains("upgraded to"), "{said}");

@@ -6,63 +6,65 @@ use serde_json::Value;
 use super::gated::{PODS, has};
 use crate::meta::at;
 
-/// The minor that added all of this.
+/// The minor that this release serves.
 pub const MINOR: u32 = 37;
 
 /// Finds a use of something new in an object.
 type Test = fn(&Value) -> bool;
 
-/// Group, kind, and what is new about it.
-#[rustfmt::skip]
-const ADDITIONS: &[(&str, &str, &str, Test)] = &[
-    ("certificates.k8s.io", "ClusterTrustBundle", "this kind", Value::is_object),
-    ("certificates.k8s.io", "PodCertificateRequest", "this kind", Value::is_object),
-    ("resource.k8s.io", "DeviceTaintRule", "this kind", Value::is_object),
-    ("storagemigration.k8s.io", "StorageVersionMigration", "this kind", Value::is_object),
-    ("apps", "StatefulSet", "maxUnavailable", has_max_unavailable),
-    ("autoscaling", "HorizontalPodAutoscaler", "minReplicas: 0", |scaler| at(scaler, &["spec", "minReplicas"]) == 0),
-    ("storage.k8s.io", "CSIDriver", "preventPodSchedulingIfMissing", |driver| driver["spec"]["preventPodSchedulingIfMissing"] == true),
-];
+/// What a minor added.
+struct Additions {
+    /// Group, kind, and what is new about it.
+    kinds: &'static [(&'static str, &'static str, &'static str, Test)],
+    /// Paths in a Pod's spec, with `*` for each item of a list.
+    pod_fields: &'static [&'static [&'static str]],
+}
 
-/// The new sources of projected volumes.
-const PROJECTIONS: &[&str] = &["clusterTrustBundle", "podCertificate"];
+/// Empty while the previous release serves [`MINOR`] too.
+const ADDITIONS: Additions = Additions {
+    kinds: &[],
+    pod_fields: &[],
+};
 
-/// The default of 1 is what older servers do anyway.
-fn has_max_unavailable(set: &Value) -> bool {
-    let max = at(
-        set,
-        &["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"],
-    );
-    !max.is_null() && max != 1
+impl Additions {
+    fn concerns(&self, group: &str, kind: &str) -> bool {
+        let has_new_pods = !self.pod_fields.is_empty() && pod_spec_path(group, kind).is_some();
+        let mut kinds = self.kinds.iter();
+        has_new_pods || kinds.any(|entry| (entry.0, entry.1) == (group, kind))
+    }
+
+    fn used_by(&self, group: &str, kind: &str, object: &Value) -> Vec<&'static str> {
+        let mut found = Vec::new();
+        for (of_group, of_kind, name, is_used) in self.kinds {
+            if (*of_group, *of_kind) == (group, kind) && is_used(object) {
+                found.push(*name);
+            }
+        }
+
+        for field in self.pod_fields {
+            if pod_spec_path(group, kind).is_some_and(|path| has(at(object, path), field)) {
+                found.extend(field.last().copied());
+            }
+        }
+        found
+    }
+}
+
+fn pod_spec_path(group: &str, kind: &str) -> Option<&'static [&'static str]> {
+    let entry = PODS
+        .iter()
+        .find(|entry| (entry.0, entry.1) == (group, kind));
+    entry.map(|entry| entry.2)
 }
 
 /// Whether an object of this kind can use anything new.
 pub fn concerns(group: &str, kind: &str) -> bool {
-    ADDITIONS
-        .iter()
-        .any(|entry| (entry.0, entry.1) == (group, kind))
-        || PODS.iter().any(|entry| (entry.0, entry.1) == (group, kind))
+    ADDITIONS.concerns(group, kind)
 }
 
 /// Names the additions that an object uses; none for null.
 pub fn additions_in(group: &str, kind: &str, object: &Value) -> Vec<&'static str> {
-    let mut found = Vec::new();
-    for (of_group, of_kind, name, is_used) in ADDITIONS {
-        if (*of_group, *of_kind) == (group, kind) && is_used(object) {
-            found.push(*name);
-        }
-    }
-
-    if let Some((_, _, path)) = PODS
-        .iter()
-        .find(|entry| (entry.0, entry.1) == (group, kind))
-    {
-        let spec = at(object, path);
-        let is_used =
-            |source: &&str| has(spec, &["volumes", "*", "projected", "sources", "*", source]);
-        found.extend(PROJECTIONS.iter().copied().filter(is_used));
-    }
-    found
+    ADDITIONS.used_by(group, kind, object)
 }
 
 #[cfg(test)]
@@ -71,17 +73,22 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn defaults_are_no_additions() {
-        let additions = |max: Value, source: &str| {
-            let set = json!({"spec": {"updateStrategy": {"rollingUpdate": {"maxUnavailable": max}},
-                "template": {"spec": {"volumes": [{"projected": {"sources": [{source: {}}]}}]}}}});
-            additions_in("apps", "StatefulSet", &set)
+    fn new_kinds_and_fields_of_pod_templates_are_found() {
+        let next = Additions {
+            kinds: &[("toys.test", "Kite", "this kind", Value::is_object)],
+            pod_fields: &[&["volumes", "*", "cloud"]],
         };
-        assert!(additions(json!(1), "secret").is_empty());
-        assert_eq!(
-            additions(json!("50%"), "podCertificate"),
-            ["maxUnavailable", "podCertificate"]
-        );
-        assert!(additions_in("resource.k8s.io", "DeviceTaintRule", &Value::Null).is_empty());
+        assert!(next.concerns("toys.test", "Kite") && next.concerns("apps", "StatefulSet"));
+        assert!(!next.concerns("", "Secret"));
+
+        assert_eq!(next.used_by("toys.test", "Kite", &json!({})), ["this kind"]);
+        assert!(next.used_by("toys.test", "Kite", &Value::Null).is_empty());
+
+        let with_volume = |source: &str| {
+            let set = json!({"spec": {"template": {"spec": {"volumes": [{source: {}}]}}}});
+            next.used_by("apps", "StatefulSet", &set)
+        };
+        assert!(with_volume("secret").is_empty());
+        assert_eq!(with_volume("cloud"), ["cloud"]);
     }
 }

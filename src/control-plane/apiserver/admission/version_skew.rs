@@ -31,11 +31,6 @@ impl Admission for VersionSkew {
         request: &'r mut AdmissionRequest<'_>,
     ) -> Option<BoxFuture<'r, Result<(), Status>>> {
         let older_servers = self.0.as_ref()?;
-        // Its Pod has been accepted, and the certificate must not expire because a server has gone back.
-        if request.def.kind == "PodCertificateRequest" && request.user.node_name().is_some() {
-            return None;
-        }
-
         let additions = |object| skew::additions_in(request.def.group(), &request.def.kind, object);
         // What is stored stays editable, also after a server has gone back.
         let old = request.old.unwrap_or(&Value::Null);

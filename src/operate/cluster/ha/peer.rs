@@ -267,12 +267,8 @@ impl PeerNetwork {
 
     /// The Kubernetes minor that another server serves; `None` if it does not respond.
     pub async fn kubernetes_minor(&self, to: (MemberId, &str), limit: Duration) -> Option<u32> {
-        match self.exchange(MINOR, to, Bytes::new(), limit).await {
-            Ok(minor) => str::from_utf8(&minor).ok()?.parse().ok(),
-            // All releases without this request serve 1.36.
-            Err(CallError::Failed(why)) if why == UNKNOWN_REQUEST => Some(36),
-            Err(_) => None,
-        }
+        let minor = self.exchange(MINOR, to, Bytes::new(), limit).await.ok()?;
+        str::from_utf8(&minor).ok()?.parse().ok()
     }
 
     pub fn request(

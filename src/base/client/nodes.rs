@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use sampan_types::keys;
 use serde_json::json;
 
 use crate::{Error, ListParams, ObjectKey, Patch, Reconciler};
@@ -15,11 +14,6 @@ use crate::{Error, ListParams, ObjectKey, Patch, Reconciler};
 pub use sampan_types::annotation;
 
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
-
-/// Without a report the leader does not write the node's EndpointSlices; an older version writes them itself.
-pub fn publishes_own_dns(node: &Node) -> bool {
-    annotation(&node.metadata, keys::DNS_ADDRESSES).is_none()
-}
 
 pub fn dns_slice_name(node: &str, is_ipv6: bool) -> String {
     format!("kube-dns-{node}{}", if is_ipv6 { "-ipv6" } else { "" })

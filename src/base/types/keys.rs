@@ -163,8 +163,7 @@ pub const TRAFFIC_INTERFACE: &str = "sampan.io/traffic-interface";
 pub const TRAFFIC_MONTH: &str = "sampan.io/traffic-month";
 /// On a metered Node: the nodes whose Pods did not answer its last probe, with commas between.
 pub const UNREACHABLE_NODES: &str = "sampan.io/unreachable-nodes";
-/// Marks the leader's EndpointSlices of DNS. A node that writes its own, as an older version does, drops the mark and is
-/// then left alone.
+/// Marks the leader's EndpointSlices of DNS. It withdraws no others.
 pub const WRITTEN_BY_LEADER: &str = "sampan.io/written-by-leader";
 
 // Volumes and backups

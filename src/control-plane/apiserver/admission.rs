@@ -89,7 +89,7 @@ pub fn chain(parts: &PluginDependencies<'_>) -> Chain {
         // Sampan's own plugins.
         Arc::new(node_names::NodeNames),
         Arc::new(version_skew::VersionSkew(parts.older_servers.clone())),
-        Arc::new(node_ownership::NodeOwnership(core.clone())),
+        Arc::new(node_ownership::NodeOwnership),
         Arc::new(replica_protection::ReplicaProtection(core.clone())),
         Arc::new(local_path_class::LocalPathClass),
         Arc::new(node_taint::TaintNodesByCondition),

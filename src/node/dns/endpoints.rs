@@ -19,7 +19,7 @@ pub(crate) async fn run(client: Client, stop: Shutdown) {
     api.run("dns-endpoints", &mut Endpoints).await;
 }
 
-pub(crate) fn is_of_leader(slice: &EndpointSlice) -> bool {
+fn is_of_leader(slice: &EndpointSlice) -> bool {
     nodes::annotation(&slice.metadata, keys::WRITTEN_BY_LEADER).is_some()
 }
 
@@ -44,7 +44,8 @@ impl Reconcile for Endpoints {
                 publish::withdrawn(slice),
             );
         }
-        let has_report = |node: &Node| !nodes::publishes_own_dns(node);
+        let has_report =
+            |node: &Node| nodes::annotation(&node.metadata, keys::DNS_ADDRESSES).is_some();
         for node in api.follow::<Node>(has_report).await.list(None) {
             for mut slice in publish::slices(&node, &reported(&node)) {
                 slice.metadata.annotations =

@@ -163,7 +163,7 @@ pub async fn run(
     };
     tokio::select! {
         () = ready => {
-            publish::run(&informers, &client, &node_client, &settings, &shutdown).await;
+            publish::run(&node_client, &settings, &shutdown).await;
         }
         () = shutdown.wait() => {}
     }

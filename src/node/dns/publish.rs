@@ -2,11 +2,11 @@
 //!
 //! The node reports its addresses on its Node, and [the leader](crate::endpoints) writes one
 //! EndpointSlice per node and address family. Its hint names the node, so that pods query their
-//! local server. An older leader writes none, and then the node does.
+//! local server.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{
@@ -15,117 +15,48 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sampan_client::nodes::{self, OwnNode};
-use sampan_client::{
-    Client, DeleteOptions, Error, Informers, ListParams, Lister, Patch, Reconcile, Reconciler,
-};
+use sampan_client::{Client, DeleteOptions, Error, ListParams, Patch, Reconcile, Reconciler};
 use sampan_types::keys;
 use sampan_util::Shutdown;
 use serde_json::json;
 
 use crate::Settings;
-use crate::endpoints::is_of_leader;
 
 pub const NAMESPACE: &str = "kube-system";
 pub const SERVICE: &str = "kube-dns";
 const MANAGER: &str = "sampan-dns";
 /// The timeout for withdrawing the endpoint at shutdown.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the leader has to write a slice before the node tries.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The retry delay after the API server forbade the node's write, leaving it to the leader.
-const REFUSED_RETRY: Duration = Duration::from_secs(30);
 const PORTS: [(&str, &str); 2] = [("dns", "UDP"), ("dns-tcp", "TCP")];
 
-/// Keeps the report as it should be until shutdown, then takes the endpoint out. `node_client` acts as the node.
-pub async fn run(
-    informers: &Informers,
-    client: &Client,
-    node_client: &Client,
-    settings: &Settings,
-    shutdown: &Shutdown,
-) {
+/// Keeps the report as it should be until shutdown, then withdraws it. `node_client` acts as the node.
+pub async fn run(node_client: &Client, settings: &Settings, shutdown: &Shutdown) {
     let api = Reconciler::new(node_client.clone(), shutdown.clone());
+    let addresses: Vec<String> = settings.listen.iter().map(ToString::to_string).collect();
     let mut publisher = Publisher {
-        client,
         node: OwnNode::new(&settings.node_name, api.clone()),
-        slices: informers.lister(),
-        listen: &settings.listen,
-        differs_since: None,
+        report: addresses.join(","),
     };
-    let (wake, names) = (api.waker(), publisher.slice_names());
-    publisher.slices.on_change(move |change| {
-        if names.iter().any(|name| name == name_of(change.object())) {
-            wake();
-        }
-    });
     api.run("dns-publish", &mut publisher).await;
-    let withdrawn = tokio::time::timeout(WITHDRAW_TIMEOUT, publisher.withdraw(node_client)).await;
-    if !matches!(withdrawn, Ok(Ok(()))) {
+
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {keys::DNS_ADDRESSES: null}}}));
+    let withdrawal = node_client.patch::<Node>(None, &settings.node_name, &patch);
+    let withdrawn = tokio::time::timeout(WITHDRAW_TIMEOUT, withdrawal).await;
+    if !matches!(withdrawn, Ok(Ok(_))) {
         tracing::debug!(?withdrawn, "cannot take this node's DNS out of its Service");
     }
 }
 
-struct Publisher<'a> {
-    client: &'a Client,
+struct Publisher {
     node: OwnNode,
-    slices: Lister<EndpointSlice>,
-    listen: &'a [SocketAddr],
-    differs_since: Option<Instant>,
+    report: String,
 }
 
-impl Reconcile for Publisher<'_> {
-    async fn reconcile(&mut self, api: &Reconciler) -> Result<(), Error> {
-        let report = Vec::from_iter(self.listen.iter().map(ToString::to_string)).join(",");
+impl Reconcile for Publisher {
+    async fn reconcile(&mut self, _: &Reconciler) -> Result<(), Error> {
         self.node
-            .annotate(keys::DNS_ADDRESSES, Some(&report))
-            .await?;
-        let Some(node) = self.node.get().await else {
-            return Ok(());
-        };
-        let current = |slice: &EndpointSlice| self.slices.get(Some(NAMESPACE), name_of(slice));
-        let mut differing = slices(&node, self.listen);
-        differing.retain(|slice| !current(slice).is_some_and(|one| is_same(&one, slice)));
-        if differing.is_empty() {
-            self.differs_since = None;
-            return Ok(());
-        }
-        if self
-            .differs_since
-            .get_or_insert_with(Instant::now)
-            .elapsed()
-            < LEADER_TIMEOUT
-        {
-            api.again_after(LEADER_TIMEOUT);
-            return Ok(());
-        }
-        for slice in differing {
-            match write(self.client, current(&slice).as_deref(), slice).await {
-                Err(Error::Api(status)) if status.code == 403 => api.again_after(REFUSED_RETRY),
-                written => written?,
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Publisher<'_> {
-    fn slice_names(&self) -> [String; 2] {
-        [false, true].map(|ipv6| nodes::dns_slice_name(&self.node.name, ipv6))
-    }
-
-    /// Without the report, an older version that takes over after a rollback may write its slices again.
-    async fn withdraw(&self, node_client: &Client) -> Result<(), Error> {
-        let patch = Patch::Merge(json!({"metadata": {"annotations": {keys::DNS_ADDRESSES: null}}}));
-        node_client
-            .patch::<Node>(None, &self.node.name, &patch)
-            .await?;
-        for name in self.slice_names() {
-            let slice = self.slices.get(Some(NAMESPACE), &name);
-            if let Some(slice) = slice.filter(|slice| !is_of_leader(slice)) {
-                write(self.client, Some(&slice), withdrawn(&slice)).await?;
-            }
-        }
-        Ok(())
+            .annotate(keys::DNS_ADDRESSES, Some(&self.report))
+            .await
     }
 }
 

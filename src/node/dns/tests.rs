@@ -65,11 +65,6 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        Self::start_with(true).await
-    }
-
-    /// An older leader writes no EndpointSlices.
-    async fn start_with(has_current_leader: bool) -> Self {
         let (server, shutdown) = (FakeServer::new(), Shutdown::new());
         let client = server.client();
         let node = json!({"metadata": {"name": "a"}, "spec": {"podCIDRs": ["127.0.0.0/24"]}});
@@ -90,9 +85,7 @@ impl World {
             docker_clients: None,
         };
         let informers = Informers::new(client.clone(), shutdown.clone());
-        if has_current_leader {
-            tokio::spawn(endpoints::run(client.clone(), Shutdown::new()));
-        }
+        tokio::spawn(endpoints::run(client.clone(), Shutdown::new()));
         let running = tokio::spawn(run(
             informers,
             client.clone(),
@@ -254,20 +247,7 @@ async fn the_config_map_takes_effect_at_once_and_so_does_its_deletion() {
 
 #[tokio::test]
 async fn the_leader_publishes_repairs_and_withdraws_the_endpoint() {
-    publishes_repairs_and_withdraws(true).await;
-}
-
-#[tokio::test]
-async fn beside_an_older_leader_the_node_does_that_itself() {
-    publishes_repairs_and_withdraws(false).await;
-}
-
-async fn publishes_repairs_and_withdraws(by_leader: bool) {
-    let mut world = World::start_with(by_leader).await;
-    let is_by = |slice: EndpointSlice| endpoints::is_of_leader(&slice) == by_leader;
-    world
-        .until("written", |world| world.slice().is_some_and(is_by))
-        .await;
+    let mut world = World::start().await;
     let slice = world.slice().unwrap();
     assert_eq!(slice.metadata.name.as_deref(), Some("kube-dns-a"));
     assert_eq!(

@@ -1,7 +1,5 @@
 //! Logging to standard error, which the service manager or the shell captures.
 
-mod aliases;
-
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
@@ -28,7 +26,7 @@ pub(crate) fn init(debug: bool) {
     };
     let filter = std::env::var("SAMPAN_LOG")
         .ok()
-        .and_then(|filter| EnvFilter::try_new(aliases::expand(&filter)).ok())
+        .and_then(|filter| EnvFilter::try_new(filter).ok())
         .unwrap_or_else(|| EnvFilter::new(default));
     let log = LogFile::behind(io::stderr(), Path::new(SERVICE_LOG), SERVICE_LOG_BYTES);
     let log = log.map(Arc::new);

@@ -139,13 +139,10 @@ impl Driver<'_> {
     async fn synchronize(&self) -> anyhow::Result<Vec<ServerReport>> {
         let transport = connection::admin(self.settings, NAME)?;
         let response = transport.raw("POST".parse()?, PATH, "application/json", Vec::new().into());
-        match response.await {
-            Ok(body) => Ok(serde_json::from_slice(&body)?),
-            Err(error) if error.is_not_found() => {
-                bail!("the running server is of an older release; restart it")
-            }
-            Err(error) => Err(error).context("the request to this server failed"),
-        }
+        let body = response
+            .await
+            .context("the request to this server failed")?;
+        Ok(serde_json::from_slice(&body)?)
     }
 
     /// Waits for a running upgrade or reboot, which holds up only a new rotation.
@@ -211,8 +208,6 @@ impl Driver<'_> {
             print::say(format_args!("continuing the rotation {}", own.stage.id));
             return Ok(own);
         }
-        let outdated = servers.iter().filter(|server| server.is_outdated);
-        let outdated = Vec::from_iter(outdated.map(|server| server.name.as_str()));
         let rotating = furthest.filter(|(stage, _)| stage.phase != Phase::Done);
         // A node that is to be locked out must not be able to prevent that.
         let nodes = nodes.into_iter().filter(|node| {
@@ -225,7 +220,6 @@ impl Driver<'_> {
         let lease = running::upgrade_lease(&client).await;
         let work = Work::CaRotation {
             rotating_server: Fact::Known(rotating.map(|(_, name)| name.clone())),
-            outdated_servers: Fact::Known(&outdated),
             is_upgrading_here: Fact::required(self.is_upgrading_here()),
             upgrading_server: Fact::required(
                 lease.map(|lease| running::upgrading_server(lease.as_ref())),

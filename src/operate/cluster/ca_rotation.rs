@@ -47,8 +47,6 @@ pub struct ServerReport {
     /// The stage that the server has applied.
     pub stage: Option<Stage>,
     pub problem: Option<String>,
-    /// Its release does not support rotation.
-    pub is_outdated: bool,
 }
 
 /// The servers that block a rotation at `stage`. None may be left behind: the others would refuse it as a peer.
@@ -56,17 +54,12 @@ pub fn pending_servers(stage: &Stage, servers: &[ServerReport]) -> Vec<String> {
     let behind = servers
         .iter()
         .filter(|one| one.stage.as_ref() != Some(stage));
-    let describe = |ServerReport {
-                        name,
-                        problem,
-                        is_outdated,
-                        ..
-                    }: &ServerReport| {
-        match (is_outdated, problem) {
-            (true, _) => format!("server {name}: its release cannot rotate CAs; upgrade it"),
-            (false, Some(problem)) => format!("server {name}: {problem}"),
-            (false, None) => format!("server {name}: it has not changed yet"),
-        }
+    let describe = |server: &ServerReport| {
+        let why = server
+            .problem
+            .as_deref()
+            .unwrap_or("it has not changed yet");
+        format!("server {}: {why}", server.name)
     };
     behind.map(describe).collect()
 }
@@ -83,11 +76,12 @@ pub fn pending_nodes(stage: &Stage, nodes: &[Node], without: &[String]) -> Vec<S
         if stage.phase == Phase::Done || reported == Some(&wanted) || without.contains(name) {
             return None;
         }
-        let why = match (is_ready(node), reported) {
-            (false, _) if stage.phase != Phase::Reissue => return None,
-            (false, _) => format!("it is not Ready; start it, or finish with --without {name}"),
-            (true, None) => "it has never reported; if it runs an older release, upgrade it".into(),
-            (true, Some(_)) => "it has not changed yet; its log says what is left".into(),
+        let why = if is_ready(node) {
+            "it has not changed yet; its log says what is left".to_owned()
+        } else if stage.phase == Phase::Reissue {
+            format!("it is not Ready; start it, or finish with --without {name}")
+        } else {
+            return None;
         };
         Some(format!("node {name}: {why}"))
     };
@@ -113,7 +107,7 @@ mod tests {
     fn a_node_that_is_down_holds_up_only_the_retirement() {
         for (phase, ready, reported, without, expected) in [
             (Phase::Trust, "True", Some("ab/trust"), "", None),
-            (Phase::Trust, "True", None, "", Some("older release")),
+            (Phase::Trust, "True", None, "", Some("not changed")),
             (
                 Phase::Trust,
                 "True",
@@ -166,22 +160,21 @@ mod tests {
 
     #[test]
     fn every_server_must_be_at_the_same_stage() {
-        let server = |name: &str, phase: Option<Phase>, is_outdated| ServerReport {
+        let server = |name: &str, phase: Option<Phase>, problem: Option<&str>| ServerReport {
             name: name.to_owned(),
             stage: phase.map(stage),
-            problem: None,
-            is_outdated,
+            problem: problem.map(str::to_owned),
         };
         let servers = [
-            server("a", Some(Phase::Reissue), false),
-            server("b", Some(Phase::Trust), false),
-            server("c", None, true),
+            server("a", Some(Phase::Reissue), None),
+            server("b", Some(Phase::Trust), None),
+            server("c", None, Some("it is unreachable")),
         ];
         assert_eq!(
             pending_servers(&stage(Phase::Reissue), &servers),
             [
                 "server b: it has not changed yet",
-                "server c: its release cannot rotate CAs; upgrade it"
+                "server c: it is unreachable"
             ]
         );
     }

@@ -46,8 +46,6 @@ pub enum Work<'a> {
     CaRotation {
         /// A server that is in a rotation which the caller is not in.
         rotating_server: Machine,
-        /// The servers whose release cannot rotate CAs.
-        outdated_servers: Fact<&'a [&'a str]>,
         /// Whether `sampan upgrade` runs on this machine. A sole server takes no Lease, and may have no Node.
         is_upgrading_here: Fact<bool>,
         upgrading_server: Machine,
@@ -96,10 +94,6 @@ pub enum Obstacle {
     },
     #[error("a rotation is under way that this server has missed: continue it on {0}")]
     Rotation(String),
-    #[error(
-        "these servers run a release that cannot rotate CAs: {0}. Upgrade them first; nothing was changed"
-    )]
-    OutdatedServers(String),
 }
 
 impl Obstacle {
@@ -166,7 +160,6 @@ pub fn may_start(work: Work<'_>, name: &str) -> Result<(), Obstacle> {
         }
         Work::CaRotation {
             rotating_server,
-            outdated_servers,
             is_upgrading_here,
             upgrading_server,
             nodes,
@@ -177,13 +170,6 @@ pub fn may_start(work: Work<'_>, name: &str) -> Result<(), Obstacle> {
                 rotating_server,
                 "whether a rotation is under way",
                 |server| server.map(Obstacle::Rotation),
-            )?;
-            check(
-                outdated_servers,
-                "which release the servers run",
-                |servers| {
-                    (!servers.is_empty()).then(|| Obstacle::OutdatedServers(servers.join(", ")))
-                },
             )?;
             // A health gate keeps the credentials that it began with, and would fail.
             check(

@@ -101,7 +101,7 @@ fn a_server_starts_with_intermediates_and_rotates_to_others() {
     plane.sampan.apply(UPGRADE_LEASE);
     let error = fails(&mut rotate(&second, "--timeout=0s"));
     assert!(error.contains("server other is being upgraded"), "{error}");
-    // As a node of an older release, it is Ready and never reports.
+    // This node is Ready and never reports.
     let node = "{apiVersion: v1, kind: Node, metadata: {name: old}, status: {conditions: [{type: Ready, status: 'True'}]}}";
     plane.sampan.apply(node);
     let mut waiting = Ended(rotate(&second, "").stdout(Stdio::piped()).spawn().unwrap());

@@ -58,7 +58,6 @@ impl ServerRotation {
             name: self.name.clone(),
             stage: self.applied.lock().await.clone(),
             problem: adopted.as_ref().err().cloned(),
-            is_outdated: false,
         }];
         if let (Some((store, network)), Ok(record)) = (&self.member, adopted) {
             let mut others = store.all_members().await;
@@ -147,10 +146,7 @@ async fn push(network: &PeerNetwork, to: &MemberStatus, record: Option<Rotation>
                 report.name
             ));
         }
-        Err(CallError::Failed(why)) => {
-            report.is_outdated = why == crate::ha::peer::UNKNOWN_REQUEST;
-            report.problem = Some(why);
-        }
+        Err(CallError::Failed(why)) => report.problem = Some(why),
     }
     report
 }

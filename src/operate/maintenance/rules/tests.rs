@@ -16,7 +16,6 @@ struct Observed<'a> {
     upgrading_server: Machine,
     upgrading_witness: Machine,
     rotating_server: Machine,
-    outdated_servers: Fact<&'a [&'a str]>,
 }
 
 fn idle<'a>() -> Observed<'a> {
@@ -29,7 +28,6 @@ fn idle<'a>() -> Observed<'a> {
         upgrading_server: Fact::Known(None),
         upgrading_witness: Fact::Known(None),
         rotating_server: Fact::Known(None),
-        outdated_servers: Fact::Known(&[]),
     }
 }
 
@@ -49,7 +47,6 @@ fn allowed(name: &str, seen: &Observed<'_>) -> String {
     };
     let rotation = Work::CaRotation {
         rotating_server: seen.rotating_server.clone(),
-        outdated_servers: seen.outdated_servers.clone(),
         is_upgrading_here: seen.is_upgrading_here.clone(),
         upgrading_server: seen.upgrading_server.clone(),
         nodes: seen.nodes.clone(),
@@ -120,13 +117,6 @@ fn a_failed_read_blocks_the_work_that_depends_on_it() {
         (
             Observed {
                 rotating_server: failed(),
-                ..idle()
-            },
-            "ur",
-        ),
-        (
-            Observed {
-                outdated_servers: failed(),
                 ..idle()
             },
             "ur",
@@ -203,7 +193,6 @@ fn each_kind_waits_for_its_own_set_of_other_work() {
         ("backup", "shed", "urc", "urc"),
         ("backup", "dead", "urc", "urc"),
         ("rotation", "other", "ur", "ur"),
-        ("outdated", "other", "ur", "ur"),
     ] {
         let at = |kind: &str| (kind == event).then_some(place);
         let nodes = [
@@ -227,7 +216,6 @@ fn each_kind_waits_for_its_own_set_of_other_work() {
         });
         let machine = |kind: &str| Fact::Known(at(kind).map(str::to_owned));
         let busy_nodes = Vec::from_iter(at("backup").map(str::to_owned));
-        let outdated_servers = Vec::from_iter(at("outdated"));
         let seen = Observed {
             members: Fact::Known(&[]),
             nodes: Fact::Known(&nodes),
@@ -237,7 +225,6 @@ fn each_kind_waits_for_its_own_set_of_other_work() {
             upgrading_server: machine("lease"),
             upgrading_witness: machine("witness"),
             rotating_server: machine("rotation"),
-            outdated_servers: Fact::Known(&outdated_servers),
         };
         assert_eq!(
             [allowed("server", &seen), allowed("agent", &seen)],

@@ -177,7 +177,6 @@ impl Cluster {
                 .ok(),
             false => None,
         };
-        // Older versions lack the route.
         let is_from_status = listed.is_none();
         let images = listed.unwrap_or_else(|| kubelets::reported_images(&node));
         (

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
-use http::{Method, Response, StatusCode};
+use http::{Method, Response};
 use k8s_openapi::api::core::v1::Node;
 use sampan_api::Status;
 use sampan_apiserver::streams::Relay;
@@ -28,12 +27,7 @@ impl Kubelets {
     /// A blob from `offset` on.
     pub async fn blob(&self, node: &str, digest: &str, offset: u64) -> Result<Body, Error> {
         let path = format!("{BLOBS_PATH}/{digest}?offset={offset}");
-        let response = self.open(node, &path, None).await?;
-        if offset == 0 || response.status() == StatusCode::PARTIAL_CONTENT {
-            return Ok(response.into_body());
-        }
-        // Kubelets up to version 0.3 ignore the offset.
-        Ok(skip(response.into_body(), offset))
+        Ok(self.open(node, &path, None).await?.into_body())
     }
 
     /// A POST if there is a message, and otherwise a GET.
@@ -86,15 +80,6 @@ impl LookupTransport for Kubelets {
     }
 }
 
-fn skip(body: Body, mut bytes: u64) -> Body {
-    let chunks = axum::body::Body::new(body).into_data_stream();
-    sampan_net::stream_body(chunks.map_ok(move |chunk| {
-        let skipped = bytes.min(chunk.len() as u64);
-        bytes -= skipped;
-        chunk.slice(skipped as usize..)
-    }))
-}
-
 pub fn architecture(node: &Node) -> &str {
     node.status
         .as_ref()
@@ -115,19 +100,4 @@ pub fn reported_images(node: &Node) -> Vec<CachedImage> {
         ..CachedImage::default()
     })
     .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::{FutureExt as _, stream};
-
-    use super::*;
-
-    #[test]
-    fn skipping_works_across_chunks() {
-        let chunks = ["12", "345", "6"].map(|text| std::io::Result::Ok(text.into()));
-        let body = skip(sampan_net::stream_body(stream::iter(chunks)), 3);
-        let rest = protocol::decode::<u32>(body).now_or_never();
-        assert!(matches!(rest, Some(Ok(456))), "{rest:?}");
-    }
 }

@@ -195,11 +195,7 @@ impl<'a, T: LookupTransport> Checker<'a, T> {
                 (scope, response)
             }
             Err(error) => {
-                let message = if error.is_not_found() {
-                    format!("node {node} runs an older version of Sampan")
-                } else {
-                    format!("cannot ask node {node}: {error}")
-                };
+                let message = format!("cannot ask node {node}: {error}");
                 let kind = FailureKind::Other;
                 (of_node, LookupResponse::Failed { message, kind })
             }

@@ -56,9 +56,7 @@ fn read_chunk(archive: &mut impl Read) -> anyhow::Result<Bytes> {
 async fn post(transport: &HttpsTransport, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
     match transport.raw(Method::POST, path, BINARY, body).await {
         Err(error) if error.is_not_found() => {
-            anyhow::bail!(
-                "the kubeconfig's server takes no imports: it is not Sampan 0.4.0 or later"
-            )
+            anyhow::bail!("the kubeconfig's server takes no imports: it is not Sampan")
         }
         response => Ok(response?),
     }

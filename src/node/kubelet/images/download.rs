@@ -97,20 +97,14 @@ impl Resumption {
     }
 }
 
-/// A blob from `offset` on.
-pub(super) struct BlobResponse {
-    pub(super) offset: u64,
-    pub(super) body: Body,
-}
-
 /// Another node that has the blobs of an image.
 pub(super) trait BlobSource: Sync {
-    /// The response may start at 0 instead of at `offset`.
+    /// A blob from `offset` on.
     fn open(
         &self,
         digest: &str,
         offset: u64,
-    ) -> impl Future<Output = Result<BlobResponse, SharingError>> + Send;
+    ) -> impl Future<Output = Result<Body, SharingError>> + Send;
 }
 
 impl Puller {
@@ -165,11 +159,11 @@ impl Puller {
     ) -> Result<(), SharingError> {
         // The size is the word of a peer, and another may have claimed a larger one.
         let stored = transfer.offset(blob).await;
-        let wanted = if stored <= blob.size { stored } else { 0 };
-        self.check_space(blob.size - wanted, 100)?;
+        let offset = if stored <= blob.size { stored } else { 0 };
+        self.check_space(blob.size - offset, 100)?;
 
-        let response = timeout(STALL_TIMEOUT, source.open(&blob.digest, wanted)).await;
-        let BlobResponse { offset, body } = response.map_err(|_| SharingError::Timeout)??;
+        let response = timeout(STALL_TIMEOUT, source.open(&blob.digest, offset)).await;
+        let body = response.map_err(|_| SharingError::Timeout)??;
         let chunks = chunks(body, blob.size - offset);
         transfer.write(blob, offset, chunks).await?;
 

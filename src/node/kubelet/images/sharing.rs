@@ -9,12 +9,13 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use sampan_cri::import::{self, Image, Importer, oci, reference};
 use sampan_cri::runtime::v1::{self as cri, ListImagesRequest};
+use sampan_net::Body;
 use sampan_util::task;
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
-use super::download::{BlobResponse, BlobSource, Download, Resumption};
+use super::download::{BlobSource, Download, Resumption};
 use super::protocol::{
     self, Broker, CachedImage, IMPORTS_DIRECTORY, ImageQuery, ImageVersion, Offer, QuerySubject,
     Resolution, StandbyRequest,
@@ -83,8 +84,8 @@ struct RelaySource<'a> {
     offer: &'a Offer,
 }
 
-impl RelaySource<'_> {
-    async fn get(&self, digest: &str, offset: u64) -> Result<BlobResponse, sampan_client::Error> {
+impl BlobSource for RelaySource<'_> {
+    async fn open(&self, digest: &str, offset: u64) -> Result<Body, SharingError> {
         let node = self.offer.node.clone();
         let digest = digest.to_owned();
         let subject = match offset {
@@ -96,20 +97,7 @@ impl RelaySource<'_> {
             },
         };
         let query = ImageQuery::new(self.pod, &self.offer.image.name, subject);
-        let body = (self.broker)(query).await?;
-        Ok(BlobResponse { offset, body })
-    }
-}
-
-impl BlobSource for RelaySource<'_> {
-    async fn open(&self, digest: &str, offset: u64) -> Result<BlobResponse, SharingError> {
-        match self.get(digest, offset).await {
-            // Servers up to version 0.3 cannot resume.
-            Err(error) if offset > 0 && error.status().is_some_and(|status| status.code == 400) => {
-                Ok(self.get(digest, 0).await?)
-            }
-            response => Ok(response?),
-        }
+        Ok((self.broker)(query).await?)
     }
 }
 

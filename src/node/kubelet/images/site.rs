@@ -18,7 +18,7 @@ use sampan_util::lru::TtlCache;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Puller;
-use super::download::{BlobResponse, BlobSource, Download};
+use super::download::{BlobSource, Download};
 use super::protocol::{
     self, DownloadState, ImageQuery, Offer, QuerySubject, SitePeer, SitePeers, TICKETED_BLOBS_PATH,
     TICKETED_STATE_PATH, TicketRequest, TicketResponse,
@@ -247,17 +247,14 @@ impl PeerSource<'_> {
 }
 
 impl BlobSource for PeerSource<'_> {
-    async fn open(&self, digest: &str, offset: u64) -> Result<BlobResponse, SharingError> {
+    async fn open(&self, digest: &str, offset: u64) -> Result<Body, SharingError> {
         let suffix = format!("/{digest}?offset={offset}");
         let response = self.get(TICKETED_BLOBS_PATH, &suffix).await;
         let response = response.map_err(|error| SharingError::Peer(error.to_string()))?;
-        let offset = match response.status() {
-            StatusCode::PARTIAL_CONTENT => offset,
-            StatusCode::OK => 0,
-            code => return Err(SharingError::Peer(format!("it responded with {code}"))),
-        };
-        let body = response.into_body();
-        Ok(BlobResponse { offset, body })
+        match (response.status(), offset) {
+            (StatusCode::OK, 0) | (StatusCode::PARTIAL_CONTENT, _) => Ok(response.into_body()),
+            (code, _) => Err(SharingError::Peer(format!("it responded with {code}"))),
+        }
     }
 }
 

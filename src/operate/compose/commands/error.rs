@@ -67,8 +67,6 @@ pub enum CommandError {
     NoSuchNode { node: String, known: String },
     #[error("no node is ready; see `{}`", command!("sampan why"))]
     NoReadyNode,
-    #[error("node {0} runs an older version of Sampan; upgrade it, or choose another with --node")]
-    OldNode(String),
     #[error(
         "node {node} lacks the image {image}, and the pull policy is never; see `{}`",
         command!("sampan image import")

@@ -262,9 +262,6 @@ impl Session {
             );
             let response = match sent.await {
                 Ok(bytes) => serde_json::from_slice(&bytes)?,
-                Err(error) if error.is_not_found() => {
-                    return Err(CommandError::OldNode(node.to_owned()));
-                }
                 Err(error) => PullResponse::Failed {
                     is_transient: error
                         .status()

@@ -267,13 +267,13 @@ async fn fetch_shared_files(
     };
     let request = JoinRequest {
         settings: shared_settings(settings)?,
-        joiner: Some(Joiner {
+        joiner: Joiner {
             name: own.name.clone(),
             address: own.address.clone(),
             replaces: previous.as_ref().and_then(|record| record.id),
             node_key_hash: node_key.as_ref().map(JoinerKey::hash),
             witness: own.is_witness,
-        }),
+        },
         etcd_cluster,
     };
     let bootstrap = join::fetch(

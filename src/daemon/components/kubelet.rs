@@ -175,7 +175,7 @@ fn lease_interval(node: &NodeHost, informers: &Informers) -> LeaseInterval {
     sampan_cluster::info::follow(informers, sender);
     Arc::new(move |link| {
         let cluster = cluster.borrow();
-        if link == Link::Metered && cluster.knows_metered_links {
+        if link == Link::Metered {
             return link::METERED_LEASE_INTERVAL;
         }
         match cluster.lease_renew_seconds {

@@ -31,21 +31,16 @@ pub(super) const COMPONENT: Component = Component {
     health: None,
 };
 
-/// `None` if this node enforces no policies. Another CNI plugin brings its own enforcement, and a server that publishes no
-/// backend is too old to grant the permissions.
+/// `None` if this node enforces no policies. Another CNI plugin brings its own enforcement.
 pub(super) fn enforcer(node: &NodeHost) -> Option<Enforcer> {
-    let is_enabled = !node.disabled.contains(NAME)
-        && network::is_enabled(node)
-        && node.cluster.flannel_backend.is_some();
+    let is_enabled = !node.disabled.contains(NAME) && network::is_enabled(node);
     is_enabled.then(|| node.network_policy.clone())
 }
 
 async fn start(context: Context<NodeHost>) -> anyhow::Result<Option<Instance>> {
     let node = context.host.clone();
     let Some(enforcer) = enforcer(&node) else {
-        tracing::info!(
-            "NetworkPolicies are not enforced: that needs the built-in pod network and an up-to-date server"
-        );
+        tracing::info!("NetworkPolicies are not enforced: that needs the built-in pod network");
         node.parts.forget(NAME);
         proxy::remove_table(&node, TABLE_NAME)?;
         return Ok(None);

@@ -41,7 +41,7 @@ pub struct ClusterInfo {
     /// The node components that the server disables on all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disabled: Vec<String>,
-    /// `None` from a server whose release has neither overlay nor NetworkPolicy.
+    /// `None` in what 0.1 has stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flannel_backend: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -57,7 +57,7 @@ pub struct ClusterInfo {
     /// How often nodes renew their Leases; `None` leaves it to the kubelet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_renew_seconds: Option<NonZeroU8>,
-    /// The servers give metered nodes a longer grace period, so those may renew less often.
+    // Expires in 0.10: without it, a metered node of 0.8 renews its Lease as often as any other.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_metered_links: bool,
     /// Whether by default unused images expire and few finished Pods are kept. Off in clusters of releases before 0.5.0.

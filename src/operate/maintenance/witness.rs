@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sampan_client::{Client, Error, HttpsTransport};
-use sampan_cluster::ha::peer::{PeerNetwork, Service, UNKNOWN_REQUEST};
+use sampan_cluster::ha::peer::{PeerNetwork, Service};
 use sampan_lock::DirectoryLock;
 use sampan_store::raft::{CallError, MemberStatus};
 use serde::{Deserialize, Serialize};
@@ -48,18 +48,13 @@ impl Source {
     }
 }
 
-/// A member of version 0.5 or older reports nothing.
+/// Asks another member what it is doing.
 pub async fn ask(network: &PeerNetwork, member: &MemberStatus) -> Result<Activity, CallError> {
     let to = (member.id, member.server.address.as_str());
-    match network
+    let response = network
         .request(Service::Maintenance, to, Vec::new().into(), TIMEOUT)
-        .await
-    {
-        Err(CallError::Failed(why)) if why == UNKNOWN_REQUEST => Ok(Activity::default()),
-        response => {
-            serde_json::from_slice(&response?).map_err(|error| CallError::Failed(error.to_string()))
-        }
-    }
+        .await?;
+    serde_json::from_slice(&response).map_err(|error| CallError::Failed(error.to_string()))
 }
 
 /// Reboots wait while the result is open. An upgrade that dies leaves no lock behind.
@@ -69,11 +64,7 @@ pub fn lock_for_upgrade(data_dir: &Path) -> io::Result<DirectoryLock> {
 
 /// Asks the leader through the witness on this machine.
 pub async fn rebooting_node(witness: &HttpsTransport) -> Result<Option<String>, Error> {
-    let body = match witness.get_path(PATH).await {
-        // How a witness of version 0.5 or older refuses a path that it lacks.
-        Err(Error::Api(status)) if status.code == 503 => return Ok(None),
-        body => body?,
-    };
+    let body = witness.get_path(PATH).await?;
     let activity: Activity =
         serde_json::from_slice(&body).map_err(|error| Error::Malformed(error.to_string()))?;
     Ok(activity.rebooting)

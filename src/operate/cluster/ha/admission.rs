@@ -73,9 +73,7 @@ async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Byte
             ),
         );
     }
-    if let Some(joiner) = &request.joiner
-        && let Err((reason, message)) = check(&own.client, store, joiner).await
-    {
+    if let Err((reason, message)) = check(&own.client, store, &request.joiner).await {
         return failure(reason, message);
     }
     let read = |name: &&str| {
@@ -83,7 +81,7 @@ async fn admit(State(own): State<Arc<Admission>>, headers: HeaderMap, body: Byte
         text.map(|text| ((*name).to_owned(), text))
             .map_err(|error| format!("cannot read {name}: {error}"))
     };
-    let witness = request.is_of_witness();
+    let witness = request.joiner.witness;
     let files = shared_files(witness).iter().map(read).collect();
     // Read last: the joining server makes its CA files agree with it.
     let rotation = Rotation::load(&own.server_dir.join("tls")).map_err(|error| error.to_string());

@@ -52,9 +52,7 @@ pub type SharedSettings = BTreeMap<String, String>;
 #[derive(Serialize, Deserialize)]
 pub struct JoinRequest {
     pub settings: SharedSettings,
-    /// `None` from a release that is checked only once it is a member.
-    #[serde(default)]
-    pub joiner: Option<Joiner>,
+    pub joiner: Joiner,
     /// The cluster that the joining server has found in its etcd.
     #[serde(default, rename = "etcdCluster")]
     pub etcd_cluster: Option<String>,
@@ -72,19 +70,13 @@ pub struct Joiner {
     pub witness: bool,
 }
 
-impl JoinRequest {
-    pub(super) fn is_of_witness(&self) -> bool {
-        self.joiner.as_ref().is_some_and(|joiner| joiner.witness)
-    }
-}
-
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bootstrap {
     pub cluster_id: String,
     pub(super) members: Vec<Member>,
     pub(super) files: BTreeMap<String, String>,
-    /// Echoes the request's flag; a release without witnesses omits it.
+    /// Echoes the request's flag.
     #[serde(default)]
     pub(super) witness: bool,
     /// The record of the latest CA rotation.
@@ -208,22 +200,8 @@ async fn fetch_once(
     let response = transport
         .raw(Method::POST, PATH, "application/json", body.into())
         .await;
-    let bootstrap: Bootstrap = serde_json::from_slice(&response.map_err(failed)?)
-        .map_err(|_| JoinError::Incomplete("a valid body"))?;
-    if bootstrap.witness != request.is_of_witness() {
-        return Err(JoinError::Refused {
-            server: server.to_owned(),
-            message: "its version knows no witness; upgrade all servers first".to_owned(),
-        });
-    }
-    // A release without etcd does not compare them.
-    if (request.etcd_cluster.as_ref()).is_some_and(|id| *id != bootstrap.cluster_id) {
-        return Err(JoinError::Refused {
-            server: server.to_owned(),
-            message: "its cluster is not the one in the etcd of --datastore-endpoint".to_owned(),
-        });
-    }
-    Ok(bootstrap)
+    serde_json::from_slice(&response.map_err(failed)?)
+        .map_err(|_| JoinError::Incomplete("a valid body"))
 }
 
 /// Records why this server is waiting, for `sampan status`.

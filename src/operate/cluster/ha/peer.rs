@@ -68,7 +68,7 @@ const SILENCES: u8 = 0x80;
 /// The same for the Kubernetes minor that a server serves.
 const MINOR: u8 = 0x81;
 /// The response to any other first byte. Released versions send it too, so it must not change.
-pub const UNKNOWN_REQUEST: &str = "unknown request; upgrade this server";
+const UNKNOWN_REQUEST: &str = "unknown request; upgrade this server";
 
 /// The first byte of a response; anything else is followed by an error message.
 const OK: u8 = 0;

@@ -216,9 +216,6 @@ impl Agent {
                 monitor,
                 outdated,
             }),
-            Err(error) if is_unknown_protocol(&error) => {
-                Err("the server has no tunnels; upgrade it".into())
-            }
             Err(error) => Err(error.into()),
         }
     }
@@ -329,11 +326,6 @@ impl Agent {
             () = replaceable, if self.link.is_remote() => Err("the path needs smaller packets".into()),
         }
     }
-}
-
-fn is_unknown_protocol(error: &std::io::Error) -> bool {
-    let alert = rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol);
-    error.get_ref().and_then(|inner| inner.downcast_ref()) == Some(&alert)
 }
 
 /// Joins the stream of a `CONNECT` to its target, if that is allowed.

@@ -61,7 +61,7 @@ impl Node {
 }
 
 impl Fixture {
-    async fn start(has_tunnels: bool) -> Self {
+    async fn start() -> Self {
         let now = SystemTime::now();
         let ca = Authority::create("ca", now).unwrap();
         let spec = LeafSpec::server("s", vec!["localhost".into()], vec![HOST.parse().unwrap()]);
@@ -70,9 +70,7 @@ impl Fixture {
         let checker = CertificateChecker::new(ca.certificate_pem()).unwrap();
         let tunnels = Tunnels::new(checker, Shutdown::new());
         let mut server = Server::new(Arc::new(axum::Router::new()), Some(tls));
-        if has_tunnels {
-            tunnels.serve(&mut server);
-        }
+        tunnels.serve(&mut server);
         let listener = TcpListener::bind((HOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(server.serve(listener, Shutdown::new()));
@@ -142,7 +140,7 @@ fn pod(spec: Value, status: Value) -> Pod {
 
 #[tokio::test]
 async fn nodes_with_one_address_are_told_apart_and_others_are_dialed_directly() {
-    let fixture = Fixture::start(true).await;
+    let fixture = Fixture::start().await;
     let direct = echo(b'-').await;
     let a = fixture.node('a', &[HOST]).await;
     let _b = fixture.node('b', &[HOST]).await;
@@ -156,7 +154,7 @@ async fn nodes_with_one_address_are_told_apart_and_others_are_dialed_directly() 
 
 #[tokio::test]
 async fn a_node_whose_process_has_ended_is_not_lost() {
-    let fixture = Fixture::start(true).await;
+    let fixture = Fixture::start().await;
     let node = fixture.node('a', &[HOST]).await;
     let mut silences = fixture.tunnels.silences();
     drop(silences.wait_for(|all| all.contains_key("a")).await);
@@ -167,7 +165,7 @@ async fn a_node_whose_process_has_ended_is_not_lost() {
 
 #[tokio::test]
 async fn a_kubelet_is_verified_by_its_nodes_name() {
-    let tunnels = Fixture::start(true).await.tunnels;
+    let tunnels = Fixture::start().await.tunnels;
     assert_eq!(tunnels.kubelet_dialer("pi-1").server_name(), Some("pi-1"));
     for node in ["1", "192.0.2.1"] {
         assert_eq!(tunnels.kubelet_dialer(node).server_name(), None);
@@ -177,7 +175,7 @@ async fn a_kubelet_is_verified_by_its_nodes_name() {
 
 #[tokio::test]
 async fn only_a_nodes_certificate_opens_a_tunnel() {
-    let fixture = Fixture::start(true).await;
+    let fixture = Fixture::start().await;
     let other = Authority::create("ca", SystemTime::now()).unwrap();
     for identity in [
         issue(&other, "system:node:a", "system:nodes"),
@@ -193,17 +191,8 @@ async fn only_a_nodes_certificate_opens_a_tunnel() {
 }
 
 #[tokio::test]
-async fn an_older_server_is_reported() {
-    let fixture = Fixture::start(false).await;
-    let identity = issue(&fixture.ca, "system:node:a", "system:nodes");
-    let mut node = fixture.agent('a', identity, &[HOST]).await;
-    node.until(|links| links == ["not connected: the server has no tunnels; upgrade it"])
-        .await;
-}
-
-#[tokio::test]
 async fn two_urls_of_one_server_share_a_tunnel() {
-    let fixture = Fixture::start(true).await;
+    let fixture = Fixture::start().await;
     let mut node = fixture.node('a', &[HOST, "localhost"]).await;
     node.until(|links| links == ["connected"; 2]).await;
     let links = node.links.borrow();
@@ -215,7 +204,7 @@ async fn two_urls_of_one_server_share_a_tunnel() {
 
 #[tokio::test]
 async fn a_new_tunnel_ends_the_streams_of_the_old_one() {
-    let fixture = Fixture::start(true).await;
+    let fixture = Fixture::start().await;
     let direct = echo(b'-').await;
     let _old = fixture.node('a', &[HOST]).await;
     let (_, mut stream) = fixture.kubelet("a", direct).await;
@@ -225,7 +214,7 @@ async fn a_new_tunnel_ends_the_streams_of_the_old_one() {
 
 #[tokio::test]
 async fn a_stream_that_is_not_read_is_bounded_and_stalls_no_other() {
-    let fixture = Fixture::start(true).await;
+    let fixture = Fixture::start().await;
     let direct = echo(b'-').await;
     let _node = fixture.node('a', &[HOST]).await;
     let (_, mut stalled) = fixture.kubelet("a", direct).await;
@@ -249,7 +238,7 @@ async fn a_stream_that_is_not_read_is_bounded_and_stalls_no_other() {
 
 #[tokio::test]
 async fn a_node_connects_only_to_its_own_pods() {
-    let fixture = Fixture::start(true).await;
+    let fixture = Fixture::start().await;
     let _node = fixture.node('a', &[HOST]).await;
     // Bound but not listening, so that both ways fail and the error shows which were tried.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();

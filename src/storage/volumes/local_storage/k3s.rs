@@ -80,8 +80,7 @@ impl K3sConfig {
             .get::<ConfigMap>(Some(SYSTEM_NAMESPACE), CONFIG)
             .await
         {
-            // An older server does not let us read it.
-            Err(error) if error.is_not_found() || is_forbidden(&error) => Ok(Self::default()),
+            Err(error) if error.is_not_found() => Ok(Self::default()),
             found => Ok(Self(found?.data.unwrap_or_default())),
         }
     }
@@ -143,12 +142,6 @@ impl K3sConfig {
             .is_some_and(|text| !text.contains("rm "));
         self.has_own_script("teardown") || keeps_data || self.all_paths().is_ok_and(has_command)
     }
-}
-
-fn is_forbidden(error: &Error) -> bool {
-    error
-        .status()
-        .is_some_and(|status| status.is(sampan_api::Reason::Forbidden))
 }
 
 fn node_path(class: &StorageClass) -> Option<&String> {
@@ -222,7 +215,7 @@ pub(super) fn ignored(
             Some((_, reason)) => ignore(name, &owner, reason),
             None if name != NODE_PATH => ignore(name, &owner, "there is no such parameter"),
             None if node_path(class).is_some_and(|root| !path.starts_with(root)) => {
-                ignore(name, &owner, "the node runs an older version");
+                ignore(name, &owner, "the volume was created in another directory");
             }
             None => {}
         }

@@ -71,11 +71,8 @@ impl NodeFeatures {
         let is_sampan = version.contains("+sampan");
 
         let has = |feature: &NodeFeature| match feature {
-            // These releases neither write the list nor clear what a later one wrote. The first lacks the feature, but
-            // reports the same version as the second.
-            NodeFeature::RestartAllContainers if is_sampan && is_before_1_37 => true,
             NodeFeature::RestartAllContainers => declares(feature.name()),
-            NodeFeature::DockerSemantics => is_sampan && !is_before_1_37,
+            NodeFeature::DockerSemantics => is_sampan,
             // Upstream's kubelets have these without declaring them.
             NodeFeature::ClusterTrustBundleProjection
             | NodeFeature::DraExtendedResource
@@ -126,15 +123,12 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_release_is_judged_by_its_version_even_with_a_stale_list() {
-        for declared in [&[], DECLARED] {
-            for version in ["v1.36.2+sampan0.1.0", "v1.36.2+sampan0.3.0"] {
-                assert_eq!(
-                    features(version, declared),
-                    [NodeFeature::RestartAllContainers]
-                );
-            }
-        }
+    fn a_kubelet_of_an_earlier_minor_has_only_what_it_declares() {
+        assert_eq!(features("v1.36.2", &[]), []);
+        assert_eq!(
+            features("v1.36.2", DECLARED),
+            [NodeFeature::RestartAllContainers]
+        );
     }
 
     #[test]

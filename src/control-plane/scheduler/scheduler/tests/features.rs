@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(super) const OLD: &str = "v1.36.2+sampan0.3.0";
+pub(super) const OLD: &str = "v1.36.2";
 pub(super) const NEW: &str = "v1.37.0+sampan0.4.0";
 
 impl World {
@@ -59,11 +59,6 @@ async fn an_old_node_still_gets_the_pods_that_it_could_run() {
         world.pod(pod, spec.clone()).await;
         world.until_bound(pod, node).await;
     }
-
-    let mut spec = asking("1");
-    spec["containers"][0]["restartPolicyRules"] = json!([{"action": "RestartAllContainers"}]);
-    world.pod("restarting", spec).await;
-    world.until_bound("restarting", "old").await;
 }
 
 #[tokio::test(start_paused = true)]

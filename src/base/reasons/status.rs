@@ -25,13 +25,7 @@ pub const AWAITS_SIGNATURE: Template<1> =
 
 /// Whether the error is one that every start goes through: first the certificates are missing, then `/readyz` fails.
 pub fn is_starting(error: &str) -> bool {
-    /// [`NOT_INSTALLED`] in early releases, which wrote it for any cause.
-    const UNREADABLE: Template<1> = Template::new("cannot read {}: are you root?");
-    const NOT_FOUND: &str = "(os error 2)";
-
-    NOT_INSTALLED.is_in(error)
-        || (UNREADABLE.is_in(error) && error.ends_with(NOT_FOUND))
-        || health_checks(error).any(|(_, failure)| failure.is_none())
+    NOT_INSTALLED.is_in(error) || health_checks(error).any(|(_, failure)| failure.is_none())
 }
 
 #[cfg(test)]

@@ -261,7 +261,7 @@ mod tests {
     fn a_slow_start_is_not_shown_as_a_failure() {
         let is_hidden = |reason| diagnosis(reason, "") == "still waiting: the server is starting";
         assert!(is_hidden(
-            "cannot read /d/a.crt: are you root?: No such file or directory (os error 2)"
+            "cannot read /d/a.crt. Run `sudo sampan install` first, or give the right --data-dir: No such file or directory (os error 2)"
         ));
         assert!(is_hidden(
             "the server at https://s is not ready: 500: [+]ping ok"

@@ -10,10 +10,11 @@ use crate::runtime::binaries::{CRUN, FileVersion, RUNC};
 
 const FORMAT: u64 = 1;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OciRuntime {
     Crun,
+    #[default]
     Runc,
 }
 
@@ -78,7 +79,8 @@ impl fmt::Display for Status {
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     format: u64,
-    /// What 0.7.0 prefers without `--default-runtime`. Only that release reads it, after a downgrade.
+    // Expires in 0.10: 0.8 does not use this, but cannot parse a record without it.
+    #[serde(default)]
     initial: OciRuntime,
     /// `--default-runtime` at the last start.
     pub(super) requested: Option<OciRuntime>,
@@ -172,6 +174,10 @@ mod tests {
     fn format_1_is_read_and_written() {
         assert_eq!(stored().status, Status::Passed("1.21".to_owned()));
         assert_eq!(serde_json::to_string(&stored()).unwrap(), FORMAT_1);
+
+        let without_initial = FORMAT_1.replace(r#""initial":"crun","#, "");
+        let record: Record = disk::parse_record("fixture", &without_initial, FORMAT).unwrap();
+        assert_eq!(record.status, stored().status);
     }
 
     #[test]
@@ -180,7 +186,7 @@ mod tests {
         assert_eq!(upgraded.status.runtime(), "runc");
         assert!(!upgraded.needs_trial() && !upgraded.is_request_unmet());
 
-        // The name that 0.7.0 reads after a downgrade.
+        // The name that 0.8 reads after a downgrade.
         let json = serde_json::to_value(&upgraded).unwrap();
         assert_eq!(json["status"], "existingNode");
     }

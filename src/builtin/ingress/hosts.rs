@@ -23,7 +23,7 @@ use crate::watches::by_name;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
-/// Routes must not wait for the issuer's ConfigMap, which an older server forbids reading.
+/// Routes must not wait for the issuer's ConfigMap, which an offline cache may lack.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The hosts under `.local`, each with the Service of its Gateway if that has an address of its own.

@@ -231,7 +231,7 @@ impl Watches {
         Some(all)
     }
 
-    /// Ingresses do not wait for these: an older server forbids them, and an older version's offline cache lacks them.
+    /// Ingresses do not wait for these: an offline cache that an older version has stored lacks them.
     fn newer_gateway_lists(&mut self, api: &Reconciler) -> Option<Lists> {
         let kinds = policies::kinds().chain([Kind::TcpRoute, Kind::UdpRoute]);
         self.lists(&Vec::from_iter(kinds), api)

@@ -234,12 +234,15 @@ impl Node {
     }
 
     /// The reason, if any, to reject this peer's consensus messages.
-    pub(super) fn distrust(&self, peer: MemberId, stamp: Option<&Stamp>) -> Option<String> {
+    pub(super) fn distrust(&self, peer: MemberId, stamp: &Stamp) -> Option<String> {
         if self.findings().forked.contains(&peer) {
             return Some("the two servers' logs have forked".to_owned());
         }
         // A peer that has detected its own rollback sends nothing harmful.
-        let position = Mark::from(stamp.filter(|stamp| !stamp.has_rolled_back)?.position);
+        if stamp.has_rolled_back {
+            return None;
+        }
+        let position = Mark::from(stamp.position);
         // A message that was merely delayed is refused too, which is harmless.
         let loss = position.loss(&self.log.mark(peer))?;
         Some(format!("a server lacks {loss}"))

@@ -435,8 +435,7 @@ impl Node {
         let probe = async |candidate: MemberStatus| {
             let report = self.peers.exchange(candidate.id, Request::Report(()), TICK);
             let (report, stamp): (wire::Report, _) = report.await.ok()?;
-            let is_fit = stamp.is_none_or(|stamp| !stamp.is_unfit);
-            is_fit.then_some((SpaceLevel::from_level(report.space), candidate))
+            (!stamp.is_unfit).then_some((SpaceLevel::from_level(report.space), candidate))
         };
         let willing = join_all(candidates.map(probe)).await.into_iter().flatten();
         let best = willing

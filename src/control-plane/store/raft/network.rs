@@ -172,7 +172,7 @@ impl Peers {
         member: MemberId,
         request: Request,
         timeout: Duration,
-    ) -> Result<(R, Option<Stamp>), CallError> {
+    ) -> Result<(R, Stamp), CallError> {
         let (node, is_consensus) = (self.node()?, request.is_consensus());
         let quarantine = || node.quarantine().filter(|_| is_consensus);
         if let Some(why) = quarantine() {
@@ -191,15 +191,12 @@ impl Peers {
             .await?;
         let malformed = |error: crate::Error| CallError::Failed(error.to_string());
         let wire::Trailer { stamp } = wire::decode(response.clone()).map_err(malformed)?;
-        if let Some(stamp) = &stamp {
-            node.inspect(member, stamp, false);
-            if let Some(reason) = &stamp.refusal {
-                return Err(CallError::NotSent(reason.clone()));
-            }
+        let stamp = stamp.ok_or_else(|| malformed(wire::malformed("the response has no stamp")))?;
+        node.inspect(member, &stamp, false);
+        if let Some(reason) = &stamp.refusal {
+            return Err(CallError::NotSent(reason.clone()));
         }
-        if is_consensus
-            && let Some(why) = quarantine().or_else(|| node.distrust(member, stamp.as_ref()))
-        {
+        if is_consensus && let Some(why) = quarantine().or_else(|| node.distrust(member, &stamp)) {
             return Err(CallError::Failed(why));
         }
         Ok((wire::decode(response).map_err(malformed)?, stamp))
@@ -265,9 +262,9 @@ impl Link {
         &self,
         node: &Node,
         denied: Option<LogId>,
-        stamp: Option<Stamp>,
+        stamp: &Stamp,
     ) -> Result<(), Unreachable<Types>> {
-        if stamp.is_some_and(|stamp| stamp.has_rolled_back) {
+        if stamp.has_rolled_back {
             let trigger = node.raft.trigger();
             let _ = trigger.allow_next_revert(&self.member, true).await;
             return Ok(());
@@ -278,11 +275,11 @@ impl Link {
         if denied > matched {
             return Ok(());
         }
-        // Only an older version gets here, as it does not check its mark.
+        // The follower has not noticed its loss, which openraft would take for a bug.
         if !self.peers.is_reverted.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 address = self.peers.address(self.member),
-                "a server has lost entries that it had acknowledged, and gets no more; upgrade it, and it joins again"
+                "a server has lost entries that it had acknowledged, and gets no more until it joins again"
             );
         }
         Err(Unreachable::new(&CallError::Failed(
@@ -319,7 +316,7 @@ impl RaftNetworkV2<Types> for Link {
         Ok(match (response.higher_vote, response.conflict) {
             (Some(vote), _) => Err(AppendError::HigherVote(vote.into())),
             (None, true) => {
-                self.check_conflict(&node, request.prev_log_id, stamp)
+                self.check_conflict(&node, request.prev_log_id, &stamp)
                     .await?;
                 let log_id = request.prev_log_id.ok_or_else(|| {
                     Unreachable::new(&CallError::Failed(

@@ -22,8 +22,7 @@ const REMINDER_ROUNDS: u32 = 60;
 pub(super) struct RecoveryView {
     pub(super) id: MemberId,
     pub(super) voters: BTreeSet<MemberId>,
-    /// `None` from an older version.
-    pub(super) position: Option<Mark>,
+    pub(super) position: Mark,
     pub(super) has_rolled_back: bool,
     /// A quorum has just confirmed it as leader.
     pub(super) leads: bool,
@@ -39,9 +38,8 @@ pub(super) enum RollbackPlan {
 
 /// Decides how a rolled-back member recovers.
 pub(super) fn after_rollback(own: &RecoveryView, peers: &[RecoveryView]) -> RollbackPlan {
-    let membership = |view: &RecoveryView| view.position.and_then(|at| at.membership);
-    let is_current =
-        |peer: &&RecoveryView| peer.position.is_none() || membership(peer) >= membership(own);
+    let membership = |view: &RecoveryView| view.position.membership;
+    let is_current = |peer: &&RecoveryView| membership(peer) >= membership(own);
     if peers.iter().filter(is_current).any(|peer| peer.leads) {
         return RollbackPlan::Rejoin;
     }
@@ -49,7 +47,7 @@ pub(super) fn after_rollback(own: &RecoveryView, peers: &[RecoveryView]) -> Roll
     let newest = all().max_by_key(|view| membership(view)).unwrap_or(own);
     let voters = || all().filter(|view| own.voters.contains(&view.id));
     let sound = voters().filter(|view| !view.has_rolled_back).count();
-    let are_all_seen = voters().filter(|view| view.position.is_some()).count() == own.voters.len();
+    let are_all_seen = voters().count() == own.voters.len();
     if newest.voters != own.voters || !are_all_seen || 2 * sound > own.voters.len() {
         return RollbackPlan::Wait;
     }
@@ -57,8 +55,8 @@ pub(super) fn after_rollback(own: &RecoveryView, peers: &[RecoveryView]) -> Roll
     // unless it is a learner's.
     let end = |view: &RecoveryView| {
         view.position
-            .filter(|_| membership(view) == membership(newest))?
             .log
+            .filter(|_| membership(view) == membership(newest))
     };
     let floor = voters().filter_map(end).max();
     match all().filter_map(end).max() == floor {
@@ -123,7 +121,7 @@ impl Node {
         RecoveryView {
             id: self.id,
             voters: self.raft.voter_ids().collect(),
-            position: Some(self.position()),
+            position: self.position(),
             has_rolled_back: self.log.rollback().is_some(),
             leads: false,
         }
@@ -138,8 +136,8 @@ impl Node {
             Some(RecoveryView {
                 id,
                 voters: voters.map(|one| one.member.id).collect(),
-                position: stamp.as_ref().map(|stamp| stamp.position.into()),
-                has_rolled_back: stamp.is_some_and(|stamp| stamp.has_rolled_back),
+                position: stamp.position.into(),
+                has_rolled_back: stamp.has_rolled_back,
                 leads: matches!(read.await, Ok(wire::ReadIndex { index: Some(_) })),
             })
         };
@@ -294,7 +292,7 @@ impl Node {
             .peers
             .exchange(leader, Request::Report(()), CALL_TIMEOUT);
         let report: Result<(wire::Report, _), _> = report.await;
-        if !report.is_ok_and(|(_, stamp)| stamp.is_none_or(|stamp| !stamp.is_unfit)) {
+        if !report.is_ok_and(|(_, stamp)| !stamp.is_unfit) {
             return;
         }
         let removal = Request::Remove(self.id);
@@ -341,7 +339,7 @@ mod tests {
         Some(LogId::new(leader, index))
     }
 
-    /// Of three voters. `r`: rolled back, `s`: sound, `L`: leads, `o`: an older version, `-`: down; then its last entry.
+    /// Of three voters. `r`: rolled back, `s`: sound, `L`: leads, `-`: down; then its last entry.
     fn plan(members: [(char, u64); 3]) -> RollbackPlan {
         let view = |(id, (kind, last)): (u64, (char, u64))| {
             let position = Mark {
@@ -352,7 +350,7 @@ mod tests {
             (kind != '-').then(|| RecoveryView {
                 id,
                 voters: (0..3).collect(),
-                position: (kind != 'o').then_some(position),
+                position,
                 has_rolled_back: kind == 'r',
                 leads: kind == 'L',
             })
@@ -368,7 +366,6 @@ mod tests {
             ([('r', 5), ('s', 9), ('s', 7)], RollbackPlan::Wait),
             ([('r', 5), ('s', 7), ('-', 9)], RollbackPlan::Wait),
             ([('r', 5), ('r', 7), ('-', 9)], RollbackPlan::Wait),
-            ([('r', 5), ('r', 7), ('o', 9)], RollbackPlan::Wait),
             (
                 [('r', 5), ('r', 7), ('s', 9)],
                 RollbackPlan::Resume(entry(9)),

@@ -28,10 +28,14 @@ impl Node {
             _ => None,
         };
         let is_leader = leader.is_some() && leader >= self.log.position().vote;
-        if let Some(stamp) = &stamp {
-            self.inspect(from, stamp, is_leader);
-        }
-        let refusal = self.refusal(from, &request, stamp.as_ref());
+        let refusal = match &stamp {
+            Some(stamp) => {
+                self.inspect(from, stamp, is_leader);
+                self.refusal(from, &request, stamp)
+            }
+            None if matches!(request, Request::Report(())) => None,
+            None => return Err(wire::malformed("the request has no stamp")),
+        };
         let response = match &refusal {
             None => {
                 if is_leader {
@@ -39,22 +43,17 @@ impl Node {
                 }
                 self.dispatch(from, request).await?
             }
-            Some(_) if stamp.is_some() => Bytes::new(),
-            // An older version would take an empty response for a success.
-            Some(reason) => {
-                let reason = reason.clone();
-                return Err(Error::Inconsistent { reason });
-            }
+            Some(_) => Bytes::new(),
         };
         let stamp = Some(Stamp {
             refusal,
             ..self.stamp(from)
         });
-        // Concatenated messages decode as one, and an older version skips the field.
+        // Concatenated messages decode as one.
         Ok([response, encode(&wire::Trailer { stamp })].concat().into())
     }
 
-    fn refusal(&self, from: MemberId, request: &Request, stamp: Option<&Stamp>) -> Option<String> {
+    fn refusal(&self, from: MemberId, request: &Request, stamp: &Stamp) -> Option<String> {
         if matches!(request, Request::Report(())) {
             return None;
         }

@@ -100,8 +100,7 @@ impl Spool {
             *incoming = Some(spool);
             return Ok(None);
         }
-        // An older version sends no checksum.
-        match chunk.sum.is_none_or(|sum| sum == spool.digest.sum) {
+        match chunk.sum == Some(spool.digest.sum) {
             true => Ok(Some(spool)),
             false => Err(wire::malformed("the checksum of a snapshot is wrong")),
         }

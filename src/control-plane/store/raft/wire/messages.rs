@@ -9,7 +9,7 @@ use super::{Entry, LogId, Mark, Member, MemberId, Position, Proposal, Vote};
 pub(crate) struct Envelope {
     #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub(crate) request: Option<Request>,
-    /// Absent from an older version.
+    /// Absent only from the [`Request::Report`] that probes an address.
     #[prost(message, optional, tag = "100")]
     pub(crate) stamp: Option<Stamp>,
 }

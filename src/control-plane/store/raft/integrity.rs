@@ -136,7 +136,6 @@ impl Node {
         let position = super::wire::Mark::new(self.id, &self.position());
         let marks = self.log.marks().encode();
         let address = self.server.lock().address.clone();
-        let has_passed_gate = self.format_gate.lock().has_passed(self.id);
         let uses_journal = self.log.may_use_journal();
         let findings = self.findings();
         Stamp {
@@ -150,7 +149,7 @@ impl Node {
             is_unfit,
             address,
             refusal: None,
-            has_passed_gate,
+            has_passed_gate: true,
             uses_journal,
         }
     }
@@ -161,7 +160,6 @@ impl Node {
             true => self.findings().faulty.insert(peer),
             false => self.findings().faulty.remove(&peer),
         };
-        self.format_gate.lock().observe(peer, stamp);
         self.compare_states(peer, stamp);
         for mark in &stamp.marks {
             if mark.member == self.id {

@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use super::barrier::Readers;
 use super::election::{Elections, VOTE_TIMEOUT};
-use super::format_gate::FormatGate;
 use super::integrity::Integrity;
 use super::log::Log;
 use super::machine::{Machine, Progress, StateMachine};
@@ -43,7 +42,6 @@ pub(super) struct Node {
     pub(super) elections: Elections,
     pub(super) acknowledged: Acknowledged,
     pub(super) integrity: Integrity,
-    pub(super) format_gate: Mutex<FormatGate>,
     /// The desired membership entry of this member.
     pub(super) server: Mutex<Server>,
     /// The leader as far as this member knows.
@@ -119,7 +117,6 @@ impl Node {
             elections: Elections::default(),
             acknowledged: Acknowledged::default(),
             integrity: Integrity::default(),
-            format_gate: Mutex::default(),
             leader: watch::Sender::new(None),
             role: watch::Sender::new(Role::NoQuorum),
             ended: watch::Sender::new(None),

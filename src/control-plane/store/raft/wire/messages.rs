@@ -49,9 +49,10 @@ pub(crate) struct Stamp {
     /// In a response: why the request was not executed.
     #[prost(string, optional, tag = "10")]
     pub(crate) refusal: Option<String>,
-    /// The sender knows log format 2, and no upgrade of it is on trial.
+    // Expires in 0.10: a member of 0.8 uses its journal only once all peers send this, or one sends the next field.
     #[prost(bool, tag = "11")]
     pub(crate) has_passed_gate: bool,
+    // Expires in 0.10: a follower of 0.8 hears only from its leader, and switches to the journal with it.
     #[prost(bool, tag = "12")]
     pub(crate) uses_journal: bool,
 }

@@ -109,7 +109,7 @@ fn a_member_notices_by_itself_that_its_log_has_lost_its_end() {
         scenario(async |world| {
             world.is_on_trial.store(is_on_trial, Ordering::Relaxed);
             world.form(FAST_DISK).await;
-            // Until the members have agreed on the format.
+            // Until the members have chosen their format.
             sleep(Duration::from_secs(3)).await;
             cut(world, [2]);
             for number in 0..8 {
@@ -124,7 +124,7 @@ fn a_member_notices_by_itself_that_its_log_has_lost_its_end() {
 
 /// Three writes go into the journals, and then the power fails and the second rots on the `damaged` machines.
 async fn rot_after_a_power_cut(world: &World, machines: usize, damaged: &[usize]) {
-    // Until the members have agreed on the format.
+    // Until the members have chosen their format.
     sleep(Duration::from_secs(3)).await;
     // Without a pause, in which the state would be written.
     for name in ["first", "second", "third"] {

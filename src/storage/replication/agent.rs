@@ -126,17 +126,6 @@ async fn await_first_volume(node: &str, client: Client, scope: Shutdown) {
     scope.trigger();
 }
 
-/// Whether the datastore lacks this report. The schema of 0.4.0 prunes `flushing`, which is no reason to send it every second.
-fn is_news(report: Option<&Report>, stored: Option<&Report>, last: Option<&Report>) -> bool {
-    let is_repeated_idle =
-        |report: &&Report| report.flushing == Some(false) && last == Some(*report);
-    let pruned = report.filter(is_repeated_idle).map(|report| Report {
-        flushing: None,
-        ..report.clone()
-    });
-    stored != report && pruned.is_none_or(|pruned| stored != Some(&pruned))
-}
-
 impl Agent {
     async fn follow(&self, client: Client, stop: &Shutdown) {
         let volumes = Informers::new(client.clone(), stop.clone()).lister::<ReplicatedVolume>();
@@ -255,7 +244,7 @@ impl Agent {
             let has_state = volume
                 .as_ref()
                 .is_some_and(|volume| volume.state().is_some());
-            if has_state && is_news(outcome.report.as_ref(), reported, last_report.as_ref()) {
+            if has_state && outcome.report.as_ref() != reported {
                 self.send(&name, outcome.report.clone()).await;
             }
             last_report = outcome.report;
@@ -301,24 +290,5 @@ impl Agent {
             tracing::warn!(volume = name, %error, "cannot report the state of a replicated volume");
             tokio::time::sleep(RETRY).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_idle_report_that_an_older_schema_prunes_is_sent_once() {
-        let [old, idle, busy] = [None, Some(false), Some(true)].map(|flushing| Report {
-            flushing,
-            ..Report::default()
-        });
-        assert!(is_news(Some(&idle), Some(&old), None));
-        assert!(!is_news(Some(&idle), Some(&old), Some(&idle)));
-        assert!(is_news(Some(&idle), Some(&busy), Some(&idle)));
-        assert!(is_news(Some(&idle), None, Some(&idle)));
-        assert!(is_news(Some(&busy), Some(&old), Some(&busy)));
-        assert!(is_news(None, Some(&idle), None));
     }
 }

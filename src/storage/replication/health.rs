@@ -257,7 +257,7 @@ fn node_fault(state: &State, node: &str, presence: Presence) -> Option<String> {
     let fault = match (presence, state.report(node)) {
         (Presence::Gone, _) => "has left the cluster".to_owned(),
         (Presence::NotReady, _) => "is not ready".to_owned(),
-        (_, None) => "has not responded yet; upgrade it if it runs an older version".to_owned(),
+        (_, None) => "has not responded yet".to_owned(),
         _ if state.is_missing(node) && !is_new => "has lost its copy".to_owned(),
         (_, Some(report)) if report.device.is_some_and(|device| !device.is_attached()) => {
             "has a disk error".to_owned()

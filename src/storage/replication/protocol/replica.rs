@@ -208,10 +208,7 @@ fn retire(observed: &Observed<'_>, record: &Record, state: &State) -> Option<Act
     let needs_space = state.assignment.replica_on(observed.node).is_some();
     // The owner may have to promote it: until the primary is mounted and, if it can stay, until its successor is whole.
     let is_spare = if needs_space {
-        // A primary of 0.4.0 gives no proof, and must not stay without a standby for that.
-        let can_prove = state.flushing().is_some();
-        state.assignment.mode != Mode::Creating
-            && (!state.is_mounted() || (awaits_proof && can_prove))
+        state.assignment.mode != Mode::Creating && (!state.is_mounted() || awaits_proof)
     } else {
         // Only the owner knows why another machine's disk is here.
         own.is_none() || awaits_proof || (!state.in_sync && (is_superseded || !state.is_mounted()))

@@ -451,12 +451,18 @@ fn a_busy_app_on_a_silent_node_does_not_keep_the_volume() {
 
 #[test]
 fn a_standby_that_is_rebuilt_in_place_is_deleted_only_with_a_proof() {
-    for (is_primary_outdated, expected) in [(false, "b: Delete"), (true, "b: MoveAside")] {
+    let has_done = |cluster: &Cluster, step: &str| cluster.trace.iter().any(|done| done == step);
+    for is_proof_late in [false, true] {
         let mut cluster = Cluster::new(0, None, ["a", "b"]);
-        cluster.faults[0].is_outdated = is_primary_outdated;
+        cluster.faults[0].is_outdated = is_proof_late;
         cluster.wanted = Some(Move::Rebuild("b".into()));
         cluster.settle();
-        assert!(cluster.state.in_sync && cluster.trace.contains(&expected.to_owned()));
+        assert_eq!(has_done(&cluster, "b: Delete"), !is_proof_late);
+
+        cluster.faults[0].is_outdated = false;
+        cluster.settle();
+        assert!(cluster.state.in_sync && has_done(&cluster, "b: Delete"));
+        assert!(!has_done(&cluster, "b: MoveAside"));
     }
 }
 

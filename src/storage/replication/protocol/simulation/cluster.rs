@@ -31,7 +31,7 @@ pub(super) struct Faults {
     /// Its Node is deleted.
     pub(super) is_gone: bool,
     pub(super) is_drained: bool,
-    /// It runs 0.4.0, which reports no progress.
+    /// Its report has neither progress nor proofs, as one that 0.4.0 has stored.
     pub(super) is_outdated: bool,
 }
 

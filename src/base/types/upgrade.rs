@@ -47,7 +47,7 @@ pub fn rollback_window(node: &ObjectMeta) -> Option<Duration> {
     const RESTARTS_SECONDS: u64 = 300;
     const MAX_GATE_SECONDS: u64 = 20 * 60;
 
-    // Released versions do not mark their trial, but report that they work on an order.
+    // An order runs before its trial is marked, and the mark may fail to be written.
     let ordered = || {
         let is_running = Status::of(node)?.progress?.state == State::Running;
         Some(Order::of(node).filter(|_| is_running)?.timeout_seconds)

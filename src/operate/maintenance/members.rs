@@ -7,7 +7,7 @@ use sampan_cluster::ha::members::{MemberList, MemberView, PATH};
 /// Empty on a server that runs alone.
 pub async fn list(transport: &HttpsTransport) -> anyhow::Result<Vec<MemberView>> {
     let body = match transport.get_path(PATH).await {
-        // The server still runs an older version.
+        // A sole server is upgraded from any release, also from one without this route.
         Err(error) if error.is_not_found() => return Ok(Vec::new()),
         body => body.context("the request to the server failed")?,
     };

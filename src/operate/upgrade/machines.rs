@@ -122,12 +122,9 @@ pub(super) fn next_batch<'a>(
     batch
 }
 
-/// A node that went back to a release without orders keeps the annotation, but its kubelet reports the other version.
 fn contact(node: &Node) -> Option<(Subject, Status)> {
     let status = Status::of(&node.metadata)?;
-    let kubelet = &node.status.as_ref()?.node_info.as_ref()?.kubelet_version;
-    let is_current = kubelet.ends_with(&format!("+sampan{}", status.version));
-    is_current.then(|| (Subject::Node(nodes::name(node).to_owned()), status))
+    Some((Subject::Node(nodes::name(node).to_owned()), status))
 }
 
 #[cfg(test)]
@@ -195,7 +192,6 @@ mod tests {
         });
         let mut nodes = vec![
             node("a-off", "0.2.0", "Unknown"),
-            node("a-downgraded", "0.1.0", "True"),
             node("nodeless", "0.2.0", "Unknown"),
         ];
         nodes.extend(["leader", "own", "off", "a-old"].map(|name| node(name, "0.2.0", "True")));
@@ -216,7 +212,6 @@ mod tests {
             r#"off Follower false Some(Node("off"))"#,
             r#"leader Leader true Some(Node("leader"))"#,
             "witness Witness true None",
-            "a-downgraded Agent true None",
             r#"a-off Agent false Some(Node("a-off"))"#,
             "a-old Agent true None",
         ];

@@ -1,6 +1,6 @@
 //! Locks on directories that other accounts may open.
 //!
-//! A directory cannot be replaced as a file can. While another account has locked it, a private file in it is locked instead.
+//! The lock is a private file in the directory. Release 0.8 locks the directory itself, unless another account has.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::{TransientLock, is_locked};
 
 /// The name of that file.
-pub const FALLBACK_FILE: &str = "sampan.lock";
+pub const PRIVATE_FILE: &str = "sampan.lock";
 /// [`is_directory_locked`] holds a shared lock for an instant, which these attempts outlast.
 const ATTEMPTS: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -19,35 +19,29 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct DirectoryLock {
     _directory: File,
-    _fallback: Option<TransientLock>,
+    _file: TransientLock,
 }
 
 pub fn lock_directory(path: &Path) -> Result<DirectoryLock, TryLockError> {
-    let directory = File::open(path).map_err(TryLockError::Error)?;
-    let fallback_path = path.join(FALLBACK_FILE);
+    let file = TransientLock::take(path.join(PRIVATE_FILE))?;
 
-    // Each process takes one of the two locks before it checks the other, so at most one succeeds.
-    let fallback = match lock_with_retries(&directory) {
-        Ok(()) if TransientLock::is_held(&fallback_path) => return Err(TryLockError::WouldBlock),
-        Ok(()) => None,
-        Err(TryLockError::WouldBlock) if !is_locked(&directory) => {
-            Some(TransientLock::take(fallback_path)?)
-        }
-        Err(error) => return Err(error),
-    };
-    if fallback.is_some() && is_locked(&directory) {
-        return Err(TryLockError::WouldBlock);
+    // Expires in 0.10: 0.8 may hold only this lock. It checks the file after taking it, so at most one process succeeds.
+    let directory = File::open(path).map_err(TryLockError::Error)?;
+    match lock_with_retries(&directory) {
+        Err(TryLockError::WouldBlock) if !is_locked(&directory) => {}
+        locked => locked?,
     }
     Ok(DirectoryLock {
         _directory: directory,
-        _fallback: fallback,
+        _file: file,
     })
 }
 
 /// Whether a [`DirectoryLock`] is held, or the lock that older releases take on the directory itself.
 pub fn is_directory_locked(path: &Path) -> io::Result<bool> {
+    // Expires in 0.10: 0.8 may hold only this lock.
     let is_directly_locked = is_locked(&File::open(path)?);
-    Ok(is_directly_locked || TransientLock::is_held(&path.join(FALLBACK_FILE)))
+    Ok(is_directly_locked || TransientLock::is_held(&path.join(PRIVATE_FILE)))
 }
 
 fn lock_with_retries(directory: &File) -> Result<(), TryLockError> {

@@ -43,6 +43,23 @@ impl TransientLock {
     pub fn is_held(path: &Path) -> bool {
         File::open(path).is_ok_and(|file| is_locked(&file))
     }
+
+    /// Removes the file that a killed holder has left. One that is held stays.
+    pub fn remove_stale(path: PathBuf) -> io::Result<()> {
+        if File::open(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            return Ok(());
+        }
+        match Self::take(path) {
+            Ok(_) | Err(TryLockError::WouldBlock) => Ok(()),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+}
+
+/// The file of the [`TransientLock`] that the node of this thread's network namespace holds.
+pub fn node_lock_path() -> io::Result<PathBuf> {
+    let namespace = fs::metadata("/proc/thread-self/ns/net")?;
+    Ok(format!("/run/sampan-node-{}.lock", namespace.ino()).into())
 }
 
 impl Drop for TransientLock {

@@ -1,4 +1,5 @@
 //! Finds out whose an abstract socket name is.
+// Expires in 0.10: only a node of 0.8 holds a name and no lock file.
 
 use std::fs;
 use std::io;

@@ -65,9 +65,31 @@ fn a_directory_lock_excludes_older_releases() {
 
     older.unlock().unwrap();
     assert!(!is_directory_locked(&path).unwrap());
-    let _held = lock_directory(&path).unwrap();
+    let held = lock_directory(&path).unwrap();
     assert!(is_refused(older.try_lock()));
-    // It has created no file.
+
+    drop(held);
+    // It has left no file.
+    fs::remove_dir(path).unwrap();
+}
+
+#[test]
+fn a_directory_lock_and_its_private_file_exclude_each_other() {
+    let path = directory("lock-private");
+    let file = path.join(PRIVATE_FILE);
+    let held = lock_directory(&path).unwrap();
+    assert!(is_refused(lock_file(&file)));
+    drop(held);
+
+    let only_the_file = lock_file(&file).unwrap();
+    assert!(is_directory_locked(&path).unwrap());
+    assert!(is_refused(lock_directory(&path)));
+    TransientLock::remove_stale(file.clone()).unwrap();
+    assert!(TransientLock::is_held(&file));
+
+    // As a killed process leaves it.
+    drop(only_the_file);
+    TransientLock::remove_stale(file).unwrap();
     fs::remove_dir(path).unwrap();
 }
 

@@ -29,6 +29,8 @@ const TRANSIENT: &[&str] = &[
     "member.json",
     "waiting",
     "manifest-errors",
+    // The lock of a CA rotation.
+    "tls/sampan.lock",
     sampan_data_dir::RECOVERY_FILE,
     sampan_data_dir::NEW_BRANCH_FILE,
     sampan_data_dir::RESTORED_REBOOTS,

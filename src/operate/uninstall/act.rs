@@ -8,6 +8,7 @@ use std::{fs, io};
 use sampan_host::{Change, Journal, UndoOutcome};
 use sampan_installer::k3s::Alias;
 use sampan_installer::{Manager, has_systemd_unit, systemd_unit_name};
+use sampan_lock::TransientLock;
 use sampan_network::HostNetwork;
 use sampan_replication::host as replication;
 use sampan_util::disk;
@@ -332,6 +333,9 @@ fn reload(path: &Path) -> Result {
 }
 
 fn remove_directory(path: &Path) -> Result {
+    if let Err(error) = TransientLock::remove_stale(path.join(sampan_lock::PRIVATE_FILE)) {
+        return Result::Failed(error.to_string());
+    }
     match fs::remove_dir(path) {
         Ok(()) => Result::Done,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Result::Done,

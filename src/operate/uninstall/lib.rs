@@ -211,6 +211,11 @@ pub fn run(
         false => None,
     };
     let found = observe::inspect(&data_dir, installed, request.purge)?;
+    if let Err(error) =
+        sampan_lock::node_lock_path().and_then(sampan_lock::TransientLock::remove_stale)
+    {
+        say(format!("left: the node's lock file in /run: {error}"));
+    }
     let steps = plan::remove(&found, request.purge);
     let failures = act::execute(&found, &steps, stopped, request.detail, say)?;
     drop(lock);

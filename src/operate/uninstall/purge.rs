@@ -25,7 +25,7 @@ const ENTRIES: &[&str] = &[
     "k3s-mode",
     sampan_installer::last_start::RECORD_FILE,
     "lock",
-    sampan_lock::FALLBACK_FILE,
+    sampan_lock::PRIVATE_FILE,
     "migrate-staging",
     "release.new",
     "release.partial",

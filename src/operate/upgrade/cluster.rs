@@ -2,7 +2,7 @@
 //! agents to take it. It keeps no state: in a second run, the machines that are done have nothing to do.
 
 use std::collections::VecDeque;
-use std::fs::File;
+use std::fs::TryLockError;
 use std::io::{BufRead as _, BufReader};
 use std::process::Command;
 use std::sync::Arc;
@@ -54,9 +54,12 @@ pub async fn run(host: &impl Host, options: &Options) -> anyhow::Result<()> {
     let transport = host.connect_as_admin(&settings)?;
     let directory = settings.data_dir.join(attempt::DIRECTORY);
     sampan_pki::files::create_private_dir(&directory)?;
-    let lock = File::open(&directory)?;
-    let locked = lock.try_lock().ok();
-    locked.context("another cluster upgrade is running on this server; nothing was done")?;
+    let _lock = match sampan_lock::lock_directory(&directory) {
+        Err(TryLockError::WouldBlock) => {
+            anyhow::bail!("another cluster upgrade is running on this server; nothing was done")
+        }
+        lock => lock.with_context(|| format!("cannot lock {}", directory.display()))?,
+    };
     let source = options.source.as_ref().context("no source")?;
     let sources = [Source::parse(source, policy.sha256.is_some())];
     let staged = Staged::from_any(&sources, &policy, &directory.join("release"), true);

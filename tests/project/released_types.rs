@@ -1,4 +1,5 @@
-//! The orders and replies of version 0.5.0 are read and written again the same, and no CRD drops a field.
+//! The orders and replies of the previous release, and those that 0.5.0 has stored, are read and written again the same,
+//! and no CRD drops a field.
 
 use k8s_openapi::api::core::v1::Node;
 use sampan_types::crd::{CustomResource as _, pruned_fields};
@@ -9,7 +10,11 @@ use sampan_types::{backup, certificate, keys, upgrade};
 use serde_json::{Value, json};
 
 fn messages(key: &str) -> Vec<(Node, &'static str)> {
-    let lines = include_str!("../it/data/compat/0.5.0/messages.txt").lines();
+    let files = [
+        include_str!("../it/data/compat/0.5.0/messages.txt"),
+        include_str!("../it/data/compat/0.8.0/messages.txt"),
+    ];
+    let lines = files.into_iter().flat_map(str::lines);
     let texts = lines.filter_map(|line| line.strip_prefix(key)?.strip_prefix('\t'));
     let found = Vec::from_iter(texts.map(|text| {
         let annotations = json!({keys::REBOOT: text.split(' ').next(), key: text});

@@ -6,8 +6,6 @@ use crate::support::cluster::Cluster;
 use crate::support::process::Sampan;
 use crate::support::{attempt, eventually, output, run};
 
-const DENIED: &str = "no - the leader writes the EndpointSlices of DNS";
-
 /// The components that the node's kubelet reports as running.
 fn running(server: &Sampan, node: &str) -> Result<Vec<String>, String> {
     let metrics =
@@ -73,8 +71,8 @@ fn components_have_their_own_identities_and_follow_the_servers_disable() {
         ("network-policy", "watch networkpolicies -A", "yes"),
         ("network-policy", "create networkpolicies", "no"),
         ("dns", "watch services -A", "yes"),
-        ("dns", "create endpointslices -n kube-system", DENIED),
-        ("dns", "create endpointslices -n default", DENIED),
+        ("dns", "create endpointslices -n kube-system", "no"),
+        ("dns", "create endpointslices -n default", "no"),
         ("dns", "list pods -A", "no"),
         ("dns", "watch configmaps/sampan-dns -n kube-system", "yes"),
         ("dns", "list configmaps -n kube-system", "no"),

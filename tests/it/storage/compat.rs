@@ -9,6 +9,7 @@ mod migrations;
 mod node;
 mod options;
 mod projects;
+mod shop;
 mod updates;
 mod volumes;
 

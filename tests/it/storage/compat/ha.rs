@@ -39,7 +39,7 @@ fn kubectl(process: &Sampan, server: usize, arguments: &str) -> Result<String, S
 }
 
 fn has_reboot_plan(release: &str) -> bool {
-    ["0.5.0", "0.6.0", "0.7.0"].contains(&release)
+    ["0.5.0", "0.6.0", "0.7.0", "0.8.0"].contains(&release)
 }
 
 fn assert_is_whole(release: &str, process: &Sampan, server: usize) {
@@ -78,6 +78,7 @@ fn a_single_server_and_a_backup_read_back_whole() {
     open_single_server_and_backup("0.5.0");
     open_single_server_and_backup("0.6.0");
     open_single_server_and_backup("0.7.0");
+    open_single_server_and_backup("0.8.0");
     // These have the same formats as `ha`.
     if long() {
         open_single_server_and_backup("0.2.0");
@@ -142,6 +143,7 @@ fn two_servers_and_a_witness_resume_as_they_were() {
     resume_two_servers_and_a_witness("0.5.0");
     resume_two_servers_and_a_witness("0.6.0");
     resume_two_servers_and_a_witness("0.7.0");
+    resume_two_servers_and_a_witness("0.8.0");
     // The witnesses of these have the formats of 0.5.0's, and so do the servers since 0.3.0. Those of 0.2.0 have the log of `ha`.
     if long() {
         resume_two_servers_and_a_witness("0.2.0");

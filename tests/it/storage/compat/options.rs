@@ -103,6 +103,7 @@ impl Machine {
             "0.5.0/options.txt",
             "0.6.0/options.txt",
             "0.7.0/options.txt",
+            "0.8.0/options.txt",
         ];
         let text = self.expand(&lists.map(read).concat());
         let lines: Vec<Vec<String>> = text

@@ -84,13 +84,19 @@ pub enum FileKind {
 pub enum RecordError {
     #[error(transparent)]
     Api(#[from] Error),
-    #[error(transparent)]
-    Index(#[from] disk::Error),
+    #[error("{0}; `{up}` writes it anew", up = command!("sampan compose up"))]
+    Index(disk::Error),
     #[error(
         "the record of the project's files is damaged at {0:?}; `{up}` writes it anew",
         up = command!("sampan compose up")
     )]
     Damaged(PathBuf),
+}
+
+impl From<disk::Error> for RecordError {
+    fn from(error: disk::Error) -> Self {
+        Self::Index(error)
+    }
 }
 
 /// Where a record is, and whose it is.

@@ -242,8 +242,14 @@ fn printed_commands_repeat_the_start(host: &Host) {
 
     let record =
         "$(kubectl get secret -n kube-system -o name -l compose.sampan.io/files-of=journal)";
-    let damage =
-        format!(r#"kubectl patch -n kube-system {record} -p '{{"data": {{"index.json": ""}}}}'"#);
+    let get = format!(r"kubectl get -n kube-system {record} -o jsonpath='{{.data.index\.json}}'");
+    let index = host.run("notes", &get);
+    let set_index = |text: &str| {
+        format!(
+            r#"kubectl patch -n kube-system {record} -p '{{"data": {{"index.json": "{text}"}}}}'"#
+        )
+    };
+    let damage = set_index("");
     assert_has(
         &host.run(
             "notes",
@@ -251,6 +257,11 @@ fn printed_commands_repeat_the_start(host: &Host) {
         ),
         &["cannot tell whether a file has vanished"],
     );
+    assert_has(
+        &host.refusal("notes", "sampan app backup journal"),
+        &["cannot back up the files", "writes it anew"],
+    );
+    host.run("notes", &set_index(index.trim()));
 }
 
 /// `setup` chooses the builder, and `build` is its own command.

@@ -4,6 +4,8 @@
 //! holds the container, they lie beside the file on the host instead, where a restore and `sqlite3` find them.
 //! Containers can write to both directories, so no step follows a symlink.
 
+mod pairing;
+
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read as _};
@@ -13,8 +15,10 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
+use sampan_util::disk;
 use serde::{Deserialize, Serialize};
 
+use self::pairing::FileIdentity;
 use super::Error;
 use super::store::{RetainedContainer, Store};
 use crate::docker::copy::{copy_attributes, create_directory, open_below};
@@ -41,6 +45,9 @@ pub(crate) struct MountedFile {
     pub volume: Option<PathBuf>,
     /// The mount point, relative to that.
     pub path: PathBuf,
+    /// That of the file which the container has mounted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<FileIdentity>,
 }
 
 /// The volume mounts of a container.
@@ -92,6 +99,7 @@ impl ContainerMounts {
             if !host.is_file() || host.to_str().is_none() {
                 return None;
             }
+            let identity = FileIdentity::of(&host.metadata().ok()?);
             let above = mounts.iter();
             let above = above.filter(|(_, other)| other != point && point.starts_with(other));
             let Some((outer, root)) = above.max_by_key(|(_, other)| other.as_os_str().len()) else {
@@ -100,6 +108,7 @@ impl ContainerMounts {
                     host,
                     volume: None,
                     path,
+                    identity,
                 });
             };
             let volume = outer.source().filter(|_| outer.is_writable)?;
@@ -108,6 +117,7 @@ impl ContainerMounts {
                 host,
                 volume: Some(volume),
                 path,
+                identity,
             })
         };
         mounts.iter().filter_map(describe).collect()
@@ -121,7 +131,9 @@ impl ContainerMounts {
     ) -> Result<Vec<MountedFile>, Error> {
         let files = self.files(|path| resolve_in(image, path));
         for file in &files {
-            let created = file.create_parents(image, container);
+            let created = file
+                .reclaim_logs(container)
+                .and_then(|()| file.create_parents(image, container));
             created.map_err(Error::file("prepare the SQLite log of", &file.host))?;
         }
         Ok(files)
@@ -159,6 +171,70 @@ impl MountedFile {
             Some(root) => Location::open(&root, &self.path),
             None => Ok(None),
         }
+    }
+
+    /// Like [`Self::on_host`], unless the database was deleted, moved or replaced since it was mounted.
+    fn still_on_host(&self) -> io::Result<Option<Location>> {
+        let Some(host) = self.on_host()? else {
+            return Ok(None);
+        };
+        let Some(database) = host.file("")? else {
+            return Ok(None);
+        };
+        let identities = self.identity.zip(FileIdentity::of(&database.metadata()?));
+        let is_replaced = identities.is_some_and(|(then, now)| then.is_other_than(now));
+        Ok((!is_replaced).then_some(host))
+    }
+
+    /// Takes back the logs that were orphaned when the database moved, unless it was written since.
+    fn reclaim_logs(&self, container: &RetainedContainer) -> io::Result<()> {
+        let directory = optional(File::open(container.orphaned_logs()))?;
+        let (Some(directory), Some(identity), Some(host)) =
+            (directory, self.identity, self.on_host()?)
+        else {
+            return Ok(());
+        };
+        let orphans = Location {
+            directory,
+            name: identity.name().into(),
+        };
+        for suffix in orphans.logs()? {
+            let Some((log, database)) = orphans.file(suffix)?.zip(host.file("")?) else {
+                continue;
+            };
+            let (log, database) = (log.metadata()?, database.metadata()?);
+            let is_unwritten =
+                (database.mtime(), database.mtime_nsec()) <= (log.ctime(), log.ctime_nsec());
+            if is_unwritten && !host.logs()?.contains(&suffix) {
+                orphans.move_log(suffix, &host, suffix)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps a log whose database is no longer at its path, away from any other file there.
+    fn orphan_log(
+        &self,
+        container: &RetainedContainer,
+        inside: &Location,
+        suffix: &str,
+    ) -> io::Result<()> {
+        let directory = container.orphaned_logs();
+        disk::create_dir(&directory, disk::PRIVATE_DIRECTORY)?;
+        disk::sync_parent(&directory)?;
+        let unknown = || format!("unknown-{:016x}", rand::random::<u64>());
+        let name = self.identity.map_or_else(unknown, FileIdentity::name);
+        let log = directory.join(format!("{name}{suffix}"));
+        let orphans = Location {
+            directory: File::open(directory)?,
+            name: name.into(),
+        };
+        if orphans.logs()?.contains(&suffix) {
+            orphans.move_log(suffix, &orphans, &conflict_suffix(suffix))?;
+        }
+        inside.move_log(suffix, &orphans, suffix)?;
+        tracing::warn!(database = %self.host.display(), log = %log.display(), "an SQLite database was moved, replaced or deleted; its log is kept");
+        Ok(())
     }
 
     /// Creates them as overlayfs would copy them from the image, or else as the runtime would for the mount point.
@@ -303,6 +379,11 @@ fn copy(source: &mut File, path: &Path) -> io::Result<()> {
     target.sync_all()
 }
 
+/// For a log that is set aside.
+fn conflict_suffix(suffix: &str) -> String {
+    format!("{suffix}.conflict-{}", jiff::Timestamp::now().as_second())
+}
+
 /// Moves the logs from beside the databases into a container that is about to start.
 pub(super) fn move_logs_in(container: &RetainedContainer) -> Result<(), Error> {
     let move_in = |file: &MountedFile| -> io::Result<()> {
@@ -311,7 +392,19 @@ pub(super) fn move_logs_in(container: &RetainedContainer) -> Result<(), Error> {
         };
         for suffix in host.logs()? {
             let inside = file.inside(container)?.ok_or(ErrorKind::NotFound)?;
-            if !inside.logs()?.contains(&suffix) && !host.is_in_use(suffix)? {
+            if inside.logs()?.contains(&suffix) || host.is_in_use(suffix)? {
+                continue;
+            }
+            let (log, database) = host
+                .file(suffix)?
+                .zip(host.file("")?)
+                .ok_or(ErrorKind::NotFound)?;
+            if pairing::is_outdated(&log, &database)? {
+                let aside = conflict_suffix(suffix);
+                host.move_log(suffix, &host, &aside)?;
+                tracing::warn!(database = %file.host.display(), suffix = %aside, "an SQLite database was replaced; the log of the earlier one was set aside");
+            } else {
+                pairing::unmark(&log)?;
                 host.move_log(suffix, &inside, suffix)?;
             }
         }
@@ -335,10 +428,8 @@ pub(super) fn move_logs_out(
             return Ok(());
         };
         for suffix in inside.logs()? {
-            let host = file.on_host()?;
-            let Some(host) = host.filter(|host| !matches!(host.file(""), Ok(None))) else {
-                // The owner has deleted the database. Its log must not meet a new one.
-                fs::remove_file(inside.path(suffix))?;
+            let Some(host) = file.still_on_host()? else {
+                file.orphan_log(container, &inside, suffix)?;
                 continue;
             };
             let mut is_in_use = host.is_in_use(suffix)?;
@@ -346,7 +437,7 @@ pub(super) fn move_logs_out(
                 is_in_use |= other.is_in_use(suffix)?;
             }
 
-            let aside = format!("{suffix}.conflict-{}", jiff::Timestamp::now().as_second());
+            let aside = conflict_suffix(suffix);
             if is_in_use {
                 inside.move_log(suffix, &host, &aside)?;
             } else {
@@ -355,6 +446,9 @@ pub(super) fn move_logs_out(
                     host.move_log(suffix, &host, &aside)?;
                 }
                 inside.move_log(suffix, &host, suffix)?;
+                if let Some((log, database)) = host.file(suffix)?.zip(host.file("")?) {
+                    pairing::mark(&log, &database)?;
+                }
                 if !is_taken {
                     continue;
                 }

@@ -66,6 +66,12 @@ impl RetainedContainer {
         self.directory.join(FILES)
     }
 
+    /// Beside the store: the SQLite logs whose databases were gone when their containers ended.
+    pub(super) fn orphaned_logs(&self) -> PathBuf {
+        let store = self.directory.parent().unwrap_or(&self.directory);
+        store.with_file_name("sqlite-logs")
+    }
+
     /// The log of its earlier runs, in the runtime's format.
     pub fn log(&self) -> PathBuf {
         self.directory.join("log")
@@ -163,7 +169,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const FORMAT_1: &str = r#"{"format":1,"namespace":"notes","service":"web","container":"web","ordinal":0,"incarnation":"u/m","image":"sha256:a","snapshotter":"overlayfs","holder":{"name":"web-0","uid":"p"},"log":"/l/0.log","files":[{"host":"/srv/a.db","volume":null,"path":"app/a.db"}]}"#;
+    const FORMAT_1: &str = r#"{"format":1,"namespace":"notes","service":"web","container":"web","ordinal":0,"incarnation":"u/m","image":"sha256:a","snapshotter":"overlayfs","holder":{"name":"web-0","uid":"p"},"log":"/l/0.log","files":[{"host":"/srv/a.db","volume":null,"path":"app/a.db","identity":{"inode":12,"birthNanos":34}}]}"#;
 
     #[test]
     fn format_1_opens_whole_and_an_unknown_record_is_left_alone() {

@@ -28,6 +28,7 @@ use crate::single_file::{self, FileKey};
 use crate::stage::entry::{Activity, unless_gone};
 use crate::stage::source::Source;
 use crate::stage::{self, Pass, Stage};
+use crate::start::is_created_on_demand;
 use crate::static_volume::excludes::Excludes;
 
 pub(crate) use direct::Lack;
@@ -289,6 +290,11 @@ impl CopyRun {
         } = source;
         let agent_dir = self.settings.agent_dir();
         sampan_util::fstab::check_volume(&volume.path)?;
+        // A directory that the update adds. The kubelet would create it a moment later.
+        let is_new = is_created_on_demand(volume) && volume.status().last_success.is_none();
+        if is_new && disk::entry(&volume.path)?.is_none() {
+            disk::create_dir(&volume.path, disk::EXECUTABLE)?;
+        }
         let (original, work) = capture::locate(volume, &agent_dir)?;
         disk::create_dir(&work, disk::PRIVATE_DIRECTORY)?;
         anyhow::ensure!(work.canonicalize()? == work, "{} is a link", work.display());

@@ -119,7 +119,7 @@ fn may_have_had_files(volume: &Volume) -> Result<bool, disk::Error> {
 }
 
 /// Whether the kubelet creates the directory if it is missing. Otherwise the owner wants the app to wait for it.
-fn is_created_on_demand(volume: &Volume) -> bool {
+pub(crate) fn is_created_on_demand(volume: &Volume) -> bool {
     let spec = volume.object.spec.as_ref();
     let source = spec.and_then(|spec| spec.host_path.as_ref());
     source.is_some_and(|source| source.type_.as_deref() == Some("DirectoryOrCreate"))

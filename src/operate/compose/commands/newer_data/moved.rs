@@ -7,6 +7,7 @@ use std::path::Path;
 use sampan_api::json::Json as _;
 use sampan_message::command;
 use sampan_types::keys;
+use sampan_volumes::position;
 use sampan_volumes_backup_commands::file_title;
 use sampan_volumes_backup_core::Volume;
 
@@ -38,6 +39,10 @@ pub(super) fn left_behind(
         let present = bytes_in(path).ok()?.unwrap_or(0);
         let way = match bytes_in(&earlier) {
             Ok(Some(bytes)) if present >= bytes.div_ceil(2) => return None,
+            // Its position has moved with it.
+            Ok(None) if present > 0 && position::last_recorded(path, None).is_some() => {
+                return None;
+            }
             Ok(None) if present > EMPTY_BYTES || volume.status().bytes <= Some(EMPTY_BYTES) => {
                 return None;
             }

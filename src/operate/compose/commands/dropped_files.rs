@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use sampan_message::command;
 use sampan_util::disk;
-use sampan_volumes_backup_commands::FileSelection;
+use sampan_volumes_backup_commands::{DataChoice, FileSelection};
 use sampan_volumes_backup_core::project_files::{FileKind, ProjectFiles, RecordLocation, is_below};
 use sampan_volumes_backup_core::task::SomePaths;
 
 use super::error::Result;
 use super::facts::Survey;
 use super::files::local_node;
-use super::{Session, UpOptions};
+use super::{Session, UpOptions, refuse};
 
 /// The recorded files that the next record lacks.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -57,6 +57,20 @@ impl Session {
         if vanished.is_empty() {
             return Ok(());
         }
+        let restore = command!("sampan app restore").about(&self.namespace, &self.namespace);
+        let restore = restore.with("--files");
+        let lost = lost(&earlier, selection, &vanished, is_missing);
+        let cannot_ask = matches!(
+            options.newer_data,
+            DataChoice::Refuse | DataChoice::BringBack
+        );
+        if !lost.is_empty() && cannot_ask && !options.dry_run {
+            refuse(&[format!(
+                "the project would start without {}, which the last `up` had. To bring that back, run `{restore}`. To start without it, run the command with --fresh",
+                SomePaths::of(lost)
+            )])?;
+        }
+
         let text = format!(
             "{} has vanished since the last `up`, so later backups lack it",
             SomePaths::of(vanished)
@@ -65,13 +79,31 @@ impl Session {
             self.warn(&text);
             return Ok(());
         }
-        let restore = command!("sampan app restore").about(&self.namespace, &self.namespace);
-        let restore = restore.with("--files");
         self.confirm(&format!(
             "{text}. Until then, `{restore}` brings it back. Go on without it?"
         ))
         .await
     }
+}
+
+/// The sources that are gone whole, although the project would use them. A file that has left a directory is a usual edit.
+fn lost(
+    earlier: &ProjectFiles,
+    selection: &FileSelection,
+    vanished: &[PathBuf],
+    is_missing: impl Fn(&Path) -> bool,
+) -> Vec<PathBuf> {
+    let relative = earlier
+        .sources
+        .iter()
+        .filter_map(|source| source.strip_prefix(&earlier.directory).ok());
+    let sources = relative.map(|path| selection.directory.join(path));
+    let is_lost = |source: &PathBuf| {
+        let is_used =
+            selection.sources.contains(source) || *source == selection.directory.join(".env");
+        is_used && is_missing(source) && vanished.iter().any(|file| file.starts_with(source))
+    };
+    sources.filter(is_lost).collect()
 }
 
 fn dropped(

@@ -58,7 +58,9 @@ fn a_service_keeps_its_files_and_its_log_until_docker_would_remove_them() {
 
     up_recreates_only_what_changed(&machine);
     down_leaves_only_the_databases_log(&machine);
+    a_log_follows_its_database_and_meets_no_other(&machine);
     a_restore_and_an_undo_bring_back_the_databases_log(&machine, nas);
+    no_start_lacks_the_projects_variables(&machine);
     a_service_that_fills_the_disk_is_stopped_and_named(&machine);
 }
 
@@ -72,7 +74,7 @@ fn create_project(machine: &PoweredMachine) {
         service
     };
     let file = json!({"services": {
-        "db": service(json!({"image": "sampan.test/${DB:-web}:1", "volumes": ["./notes.db:/app/notes.db"], "environment": {"MODE": "${MODE:-a}"}})),
+        "db": service(json!({"image": "sampan.test/${DB:-web}:1", "volumes": ["./notes.db:/app/notes.db", "${CACHE:-./data}:/cache"], "environment": {"MODE": "${MODE:-a}"}})),
         "web": service(json!({"scale": "${WEBS:-2}"})),
     }});
     std::fs::create_dir_all(machine.path(PROJECT)).unwrap();
@@ -155,6 +157,42 @@ fn down_leaves_only_the_databases_log(machine: &PoweredMachine) {
     assert_eq!(owner.trim(), "www");
 }
 
+fn a_log_follows_its_database_and_meets_no_other(machine: &PoweredMachine) {
+    let up = "WEBS=1 sampan compose up --no-docker-check";
+    run(
+        machine,
+        &format!("mv notes.db moved.db; sampan compose down; mv moved.db notes.db; {up}"),
+    );
+    assert_eq!(run(machine, ROWS).trim(), "4");
+
+    run(
+        machine,
+        &format!("sampan compose down; touch notes.db; {up}"),
+    );
+    assert_eq!(run(machine, ROWS).trim(), "4");
+
+    let other = "sqlite3 other.db 'create table notes(n); insert into notes values (7), (8)'";
+    run(
+        machine,
+        &format!(
+            "sampan compose down; {other}; cp other.db notes.db; {up}; test -s notes.db-wal.conflict-*"
+        ),
+    );
+    assert_eq!(run(machine, ROWS).trim(), "2");
+    run(
+        machine,
+        "sampan compose exec -T db sql 'insert into notes values (9), (10)'",
+    );
+}
+
+fn no_start_lacks_the_projects_variables(machine: &PoweredMachine) {
+    let up = "sampan compose up --no-docker-check --yes";
+    run(machine, &format!("echo WEBS=1 >.env; {up}; rm .env"));
+    let refusal = try_run(machine, up).unwrap_err();
+    assert_has(&refusal, &["would start without", ".env", "--fresh"]);
+    run(machine, &format!("sampan app restore wiki --files; {up}"));
+}
+
 fn a_restore_and_an_undo_bring_back_the_databases_log(machine: &PoweredMachine, nas: &Scratch) {
     let nas = nas.path().display();
     let insert = "sampan compose exec -T db sql 'insert into notes values (0)'";
@@ -175,7 +213,7 @@ fn a_restore_and_an_undo_bring_back_the_databases_log(machine: &PoweredMachine, 
         machine,
         &format!(
             "{insert}; sampan image import {nas}/next.tar
-            DB=next WEBS=1 sampan compose up --no-docker-check; {insert}; sampan app undo wiki --yes"
+            CACHE=./new DB=next WEBS=1 sampan compose up --no-docker-check; {insert}; sampan app undo wiki --yes"
         ),
     );
     wait_for_rows("5");

@@ -98,10 +98,8 @@ fn command_reference() -> String {
 
     let mut uses = BTreeMap::new();
     find_uses(&root, "", &mut uses);
-    let shared = uses
-        .iter()
-        .filter(|(_, commands)| commands.len() >= MIN_SHARED_USES);
-    let shared: String = shared.map(|(item, _)| item.as_str()).collect();
+    let shared = uses.keys().filter(|item| is_shared(item, &uses));
+    let shared: String = shared.map(String::as_str).collect();
 
     let sections = root
         .get_subcommands()
@@ -119,6 +117,17 @@ fn command_link(path: &str) -> String {
 
 /// The commands that have an argument, in the page's order, by the argument's list item.
 type ArgumentUses = BTreeMap<String, Vec<String>>;
+
+/// Of the descriptions of one flag, only the most common is shared.
+fn is_shared(item: &str, uses: &ArgumentUses) -> bool {
+    let flag = item.split('`').nth(1);
+    let alike = uses
+        .iter()
+        .filter(|(other, _)| other.split('`').nth(1) == flag);
+    alike
+        .max_by_key(|(_, commands)| commands.len())
+        .is_some_and(|(most, commands)| most == item && commands.len() >= MIN_SHARED_USES)
+}
 
 fn find_uses(parent: &Command, parent_path: &str, uses: &mut ArgumentUses) {
     for command in parent.get_subcommands() {
@@ -155,7 +164,7 @@ fn argument_list(command: &Command, path: &str, uses: &ArgumentUses) -> String {
     for argument in listed_arguments(command, path) {
         let item = command_argument(argument);
         let commands = &uses[&item];
-        let place = if commands.len() >= MIN_SHARED_USES {
+        let place = if is_shared(&item, uses) {
             "[Shared](#shared-arguments)".to_owned()
         } else if commands[0] != path {
             format!("As in {}", command_link(&commands[0]))

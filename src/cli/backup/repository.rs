@@ -368,7 +368,7 @@ fn apply_options(policy: &mut Policy, matches: &ArgMatches) -> anyhow::Result<()
 fn announce(restic: &Restic, settings: &Settings) {
     print::say(format_args!(
         "The cluster and its volumes are now backed up on a schedule. Take the first backup with `{}`.\n\
-         Every node can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
+         Each node with a volume can read and delete the snapshots of all volumes. Only servers can decrypt the cluster's backup.",
         command!("sampan backup now")
     ));
     match restic.repository.directory() {

@@ -168,6 +168,8 @@ pub struct Observed {
     pub(crate) is_lost: bool,
     /// It stopped reporting together with most other nodes, or is being upgraded or rebooted, so evictions are delayed by this long.
     pub(crate) eviction_delay: Option<Duration>,
+    /// The servers turn its agent away, so its silence says nothing about its Pods.
+    pub(crate) is_refused: bool,
     /// Pods on an unreachable node that are still marked ready.
     pub(crate) ready_pods: Vec<Arc<Pod>>,
     /// Whether so many nodes are unhealthy that evictions are suspended.
@@ -256,8 +258,8 @@ impl Controller<Settings> for NodeLifecycleController {
             eviction_delay: may_delay
                 .then(|| self.heartbeats.eviction_delay(&key.name))
                 .flatten()
-                .max(window.and_then(|window| rest_of_window(&node, window, now)))
-                .max((self.is_refused)(&node).then_some(Duration::MAX)),
+                .max(window.and_then(|window| rest_of_window(&node, window, now))),
+            is_refused: (self.is_refused)(&node),
             presence,
             grace: self.grace_of(&node),
             last_beat,

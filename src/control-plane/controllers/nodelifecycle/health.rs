@@ -178,6 +178,7 @@ fn eviction_taint(
         taint.effect == "NoExecute" && [NOT_READY, UNREACHABLE].contains(&&*taint.key)
     });
     match observed.disrupted {
+        _ if observed.is_refused => None,
         Disruption::Full => None,
         Disruption::Partial if !announced => None,
         _ if observed.eviction_delay.is_some() && !announced => None,

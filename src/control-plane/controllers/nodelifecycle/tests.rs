@@ -21,6 +21,7 @@ fn observed(node: Node, last_beat: i64) -> Observed {
         grace: Duration::from_secs(40),
         is_lost: false,
         eviction_delay: None,
+        is_refused: false,
         ready_pods: Vec::new(),
         disrupted: Disruption::None,
     }
@@ -84,6 +85,21 @@ fn a_delayed_eviction_leaves_only_the_scheduling_taint() {
         "{taints}"
     );
     assert_eq!(plan.requeue_after, Some(Duration::from_secs(5)));
+}
+
+#[test]
+fn a_refused_node_loses_the_eviction_taint_that_it_had() {
+    let taints = json!([
+        {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"},
+        {"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"},
+    ]);
+    let mut observed = observed(node("Unknown", taints), 0);
+    observed.is_refused = true;
+    let lines = plan(&observed).lines().join("\n");
+    assert!(
+        lines.contains("NoSchedule") && !lines.contains("NoExecute"),
+        "{lines}"
+    );
 }
 
 #[test]

@@ -132,26 +132,18 @@ fn the_previous_release_runs_beside_this_one_and_an_older_one_does_not() {
             "wait --for=condition=Ready=Unknown node/old --timeout=20s",
         ))
     });
+    let wait_for_eviction_taint = |is_wanted: bool| {
+        eventually("the eviction taint changes", || {
+            let effects = kubectl("get node old -o jsonpath={.spec.taints[*].effect}");
+            (effects.contains("NoExecute") == is_wanted)
+                .then_some(())
+                .ok_or(effects)
+        });
+    };
+    wait_for_eviction_taint(true);
     let (is_success, _) = upgrade_until(s1, &[SAMPAN], "upgraded to");
     assert!(is_success);
     all_vote();
-
-    start(old);
-    eventually("the old agent is told why it is refused", || {
-        attempt(
-            old.command("grep")
-                .args(["is too old for this cluster", "/var/log/sampan.log"]),
-        )
-    });
-    let status = run(&mut s1.sampan(&["status"]));
-    assert!(
-        status.contains("upgrade old: Sampan 0.7 is too old"),
-        "{status}"
-    );
-    assert!(status.contains("sudo ./sampan install"), "{status}");
-    old.shell(&format!("{SAMPAN} install"));
-    kubectl("wait --for=condition=Ready node/old pod/stranded --timeout=20s");
-    assert_eq!(container(), running);
 
     // A backup and an undo on an agent of the previous release, under a leader of each release.
     let exec = |line: &str| {
@@ -192,6 +184,24 @@ fn the_previous_release_runs_beside_this_one_and_an_older_one_does_not() {
     );
     all_vote();
     update_and_undo("second");
+
+    // No server of the previous release is left to take the old agent.
+    wait_for_eviction_taint(false);
+    start(old);
+    eventually("the old agent is told why it is refused", || {
+        let log = old.shell("cat /var/log/sampan.log");
+        let is_told = log.contains("is too old for this cluster");
+        is_told.then_some(()).ok_or(log)
+    });
+    let status = run(&mut s1.sampan(&["status"]));
+    assert!(
+        status.contains("upgrade old: Sampan 0.7 is too old"),
+        "{status}"
+    );
+    assert!(status.contains("sudo ./sampan install"), "{status}");
+    old.shell(&format!("{SAMPAN} install"));
+    kubectl("wait --for=condition=Ready node/old pod/stranded --timeout=20s");
+    assert_eq!(container(), running);
 
     let (is_success, said) = upgrade_until(
         s1,

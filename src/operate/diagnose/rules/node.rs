@@ -7,6 +7,7 @@ use sampan_message::{Command, command};
 use sampan_reasons::checks::{self, CheckResult, Severity};
 use sampan_reasons::components;
 use sampan_reasons::kubelet::{LARGEST_CONSUMERS, NETWORK_NOT_READY, RUNTIME_DOWN};
+use sampan_types::release::{self, Release, TooOld};
 use serde_json::Value;
 
 use super::{cluster, kubectl, scaling};
@@ -197,6 +198,12 @@ fn stopped_reporting(node: &str) -> String {
     )
 }
 
+/// Why the servers turn the node's agent away.
+fn refusal_of(node: &Value) -> Option<TooOld> {
+    let version = node.text("status.nodeInfo.kubeletVersion");
+    release::admit(Release::in_kubernetes_version(version)?).err()
+}
+
 fn not_ready(reader: &Reader<'_>, node: &Value) -> Outcome {
     if node.is_ready() {
         return Ok(None);
@@ -205,6 +212,9 @@ fn not_ready(reader: &Reader<'_>, node: &Value) -> Outcome {
     let message = ready.map_or("", |ready| ready.text("message"));
     let cause = match ready.map(|ready| ready.text("status")) {
         None => format!("The kubelet of node {name} has never reported"),
+        Some("Unknown") if let Some(refusal) = refusal_of(node) => {
+            format!("Node {name} cannot connect: {refusal}")
+        }
         Some("Unknown") => stopped_reporting(name),
         _ => match RUNTIME_DOWN.find(message) {
             Some([error]) => format!("The container runtime of node {name} is down: {error}"),

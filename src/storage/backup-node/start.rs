@@ -27,7 +27,7 @@ pub(crate) struct Survey {
     pub(crate) is_new: bool,
     /// It is new, or may have been wiped.
     pub(crate) is_doubtful: bool,
-    is_empty: bool,
+    pub(crate) is_empty: bool,
     remains: Remains,
 }
 
@@ -109,6 +109,9 @@ fn is_fresh_checkout(volume: &Volume, copies: &Copies) -> anyhow::Result<bool> {
     if volume.is_file() {
         return Ok(!has_existed_since(&volume.path, last.time.into())?);
     }
+    if let remains @ Remains::Checkout(_) = content::remains(volume, Some(last.time.into()))? {
+        return Ok(remains.is_loss_of(last.bytes));
+    }
     Ok(Content::of(volume, last.time.into())?.is_far_smaller_than(last))
 }
 
@@ -169,9 +172,19 @@ mod tests {
             volume: volume.name.clone(),
             bytes: 100,
             consistency: Consistency::Stopped,
+            time: jiff::Timestamp::now(),
             ..Snapshot::default()
         });
-        for (bytes, expected) in [(99, false), (1, true)] {
+        // The clock of file systems is coarser.
+        std::thread::sleep(std::time::Duration::from_millis(20));
+        for (folder, bytes, expected) in [
+            ("", 99, false),
+            ("", 1, true),
+            ("new", 99, true),
+            ("new", 100, false),
+        ] {
+            volume.path = scratch.path.join(folder);
+            std::fs::create_dir_all(&volume.path).unwrap();
             std::fs::write(volume.path.join("dump.rdb"), vec![0; bytes]).unwrap();
             assert_eq!(
                 is_fresh_checkout(&volume, &copies).unwrap(),

@@ -14,8 +14,10 @@ pub const PLACEHOLDERS: [&str; 5] = [".gitkeep", ".gitignore", ".keep", ".hgkeep
 pub enum Remains {
     /// At most [`PLACEHOLDERS`], of this many bytes.
     Nothing(u64),
-    /// Only files that were created since, as by a fresh checkout, of this many bytes.
+    /// Only files that were created since, of this many bytes.
     NewFiles(u64),
+    /// The same in a directory that is new too, and has nothing to show that it is a copy of the earlier one.
+    Checkout(u64),
     /// Some of it, or else its app may have removed it.
     Data,
 }
@@ -24,7 +26,7 @@ impl Remains {
     /// Whether the data of a snapshot of `saved` bytes is gone.
     pub fn is_loss_of(self, saved: u64) -> bool {
         match self {
-            Self::Nothing(bytes) => bytes < saved,
+            Self::Nothing(bytes) | Self::Checkout(bytes) => bytes < saved,
             // Many apps write all of their files anew.
             Self::NewFiles(bytes) => bytes < saved.div_ceil(2),
             Self::Data => false,

@@ -11,11 +11,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use sampan_util::text::shell_word;
 use sampan_util::{disk, fstab, mountinfo};
+use sampan_volumes::position;
 use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::wiped::{PLACEHOLDERS, Remains};
 use sampan_volumes_backup_core::snapshot::Snapshot;
 
 use super::excludes::Excludes;
+use crate::expected::has_existed_since;
 use crate::stage::entry::{Entry, check_depth};
 
 /// The directories at or below which disks are mounted by convention.
@@ -107,20 +109,31 @@ pub(crate) fn is_empty(volume: &Volume) -> anyhow::Result<bool> {
 pub(crate) fn remains(volume: &Volume, time: Option<SystemTime>) -> anyhow::Result<Remains> {
     // Editors replace a single file and change its size.
     let time = time.filter(|_| !volume.is_file());
-    let (mut bytes, mut has_new_file) = (0_u64, false);
+    let (mut bytes, mut has_new_file, mut has_copy) = (0_u64, false, false);
     let has_data = has_file(volume, &mut |path, file| {
         bytes = bytes.saturating_add(file.len());
         if is_placeholder(path) {
             return false;
         }
         has_new_file = true;
+        // An archive brings the times of modification along, and Git does not.
+        has_copy |= file.modified().ok() <= time;
         time.is_none_or(|time| created(file) <= time)
     })?;
     Ok(match (has_data, has_new_file) {
         (true, _) => Remains::Data,
+        (false, true) if !has_copy && is_in_new_folder(volume, time)? => Remains::Checkout(bytes),
         (false, true) => Remains::NewFiles(bytes),
         (false, false) => Remains::Nothing(bytes),
     })
+}
+
+/// Whether the directory was created after `time`, and its position beside it is gone too. A build replaces only the former.
+fn is_in_new_folder(volume: &Volume, time: Option<SystemTime>) -> Result<bool, disk::Error> {
+    let Some(time) = time.filter(|_| volume.is_static) else {
+        return Ok(false);
+    };
+    Ok(!has_existed_since(&volume.path, time)? && position::file(&volume.path).is_none())
 }
 
 /// One of the files that make the volume's [`remains`] of `time` its data.
@@ -398,12 +411,27 @@ mod tests {
 
         fs::write(volume.path.join("README"), "data").unwrap();
         for (time, expected) in [
-            (Some(earlier), Remains::NewFiles(5)),
+            (Some(earlier), Remains::Checkout(5)),
             (Some(later), Remains::Data),
             (None, Remains::Data),
         ] {
             assert_eq!(remains(&volume, time).unwrap(), expected);
         }
+
+        let readme = fs::File::open(volume.path.join("README")).unwrap();
+        readme.set_modified(earlier - hour).unwrap();
+        assert_eq!(
+            remains(&volume, Some(earlier)).unwrap(),
+            Remains::NewFiles(5),
+            "a copy"
+        );
+        readme.set_modified(SystemTime::now()).unwrap();
+        position::write(&volume.path, None, &Default::default()).unwrap();
+        assert_eq!(
+            remains(&volume, Some(earlier)).unwrap(),
+            Remains::NewFiles(5),
+            "a build"
+        );
 
         let file = volume_at(&volume.path.join("README"), json!({}));
         assert_eq!(remains(&file, None).unwrap(), Remains::Data);

@@ -322,6 +322,8 @@ fn the_backup_of_a_wiped_directory_is_not_the_newest_data() {
         (100, Remains::Nothing(60), 20, 0, true),
         (100, Remains::NewFiles(49), 20, 0, true),
         (100, Remains::NewFiles(99), 20, 0, false),
+        (100, Remains::Checkout(99), 20, 0, true),
+        (100, Remains::Checkout(100), 20, 0, false),
         (100, Remains::Data, 20, 0, false),
         // It has never had more than its `.gitignore`.
         (14, Remains::Nothing(14), 20, 0, false),

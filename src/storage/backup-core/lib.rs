@@ -111,6 +111,11 @@ impl Volume {
         self.is_static && labels.any(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
     }
 
+    /// Whether a project's start checks that it still has its data. A replicated one has no files unless it is mounted.
+    pub fn has_checked_start(&self) -> bool {
+        self.is_bind_mount() || (!self.is_static && self.replicated().is_none())
+    }
+
     /// Whether it is a single file that a project mounts, and no directory. Its snapshots need the project's [`file_key`].
     pub fn is_file(&self) -> bool {
         let source = self

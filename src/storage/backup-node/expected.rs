@@ -1,4 +1,4 @@
-//! What a node expects a project's directory or file to hold: the data of its last snapshot.
+//! What a node expects a project's directory, file or volume to hold: the data of its last snapshot.
 //!
 //! The record is in the node's data directory, so it outlives the project's, and a boot needs neither a server nor the repository
 //! to read it.
@@ -61,6 +61,10 @@ impl ExpectedData {
 
     /// Whether the data has gone, and not by the hand of its app, which `is_running` now.
     pub(crate) fn is_lost(&self, volume: &Volume, is_running: bool) -> anyhow::Result<bool> {
+        // The claim may have got another volume since, as after `down -v`.
+        if !volume.is_static && self.volume["metadata"]["name"] != *volume.name {
+            return Ok(false);
+        }
         let time = self.snapshot.time.into();
         if self.bytes == 0 || !content::remains(volume, Some(time))?.is_loss_of(self.bytes) {
             return Ok(false);
@@ -170,12 +174,12 @@ impl TaskRun<'_> {
     /// Expects the data of these new snapshots from now on. `chosen` names the volumes whose present data the owner has chosen.
     pub(super) async fn expect_captured(&self, captured: &[Captured], chosen: &[String]) {
         for Captured { snapshot, .. } in captured {
-            if snapshot.static_uid.is_empty() || !snapshot.is_complete() {
+            if !snapshot.is_complete() {
                 continue;
             }
             let noted = async {
                 let volume = self.own_volume(&snapshot.volume).await?;
-                if !volume.is_bind_mount() {
+                if !volume.has_checked_start() {
                     return Ok(());
                 }
                 let file = self.expectation(&volume.claim);
@@ -235,6 +239,7 @@ mod tests {
         let scratch = Scratch::create(&std::env::temp_dir(), "sampan-expected").unwrap();
         let mut volume = crate::tests::volume("data");
         volume.path = scratch.path.join("data");
+        volume.is_static = true;
         let file = ExpectationFile::new(&scratch.path, &volume.claim);
         let is_lost = |is_running| file.is_lost(&volume, is_running).unwrap();
         let back_up = |bytes, is_chosen| {
@@ -268,5 +273,16 @@ mod tests {
         assert_eq!(is_lost(false), Some(true));
         back_up(10, true);
         assert_eq!(is_lost(false), Some(false));
+
+        fs::remove_file(volume.path.join("sample")).unwrap();
+        let successor = Volume {
+            name: "other".to_owned(),
+            is_static: false,
+            ..volume.clone()
+        };
+        assert_eq!(
+            [is_lost(false), file.is_lost(&successor, false).unwrap()],
+            [Some(true), Some(false)]
+        );
     }
 }

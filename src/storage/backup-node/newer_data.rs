@@ -143,6 +143,7 @@ impl Suspect {
             expected = Some((record, is_lost));
         }
 
+        let is_lost = matches!(expected, Some((_, true)));
         let status = volume.status();
         let spare = volume.spare_position(agent_dir);
         let is_exchanged = !volume.is_file()
@@ -151,9 +152,10 @@ impl Suspect {
         // Without a backup, it may be the claim of an `up` that was interrupted before it had brought the data back.
         let may_be_outdated =
             is_exchanged || status.newer_snapshot.is_some() || status.last_success.is_none();
-        let is_suspect = survey.is_doubtful
-            || matches!(expected, Some((_, true)))
-            || (may_be_outdated && !is_used);
+        // Only Sampan replaces the directory of a provisioned volume.
+        let may_be_other =
+            volume.is_static && (survey.is_doubtful || (may_be_outdated && !is_used));
+        let is_suspect = is_lost || may_be_other;
         Ok(is_suspect.then_some(Self {
             survey,
             is_used,
@@ -212,6 +214,7 @@ impl Suspect {
         Ok(Some(MissedSnapshot {
             snapshot: newer,
             needs_choice: shortfall.needs_choice(),
+            has_files: !self.survey.is_empty,
             ..missed
         }))
     }

@@ -33,7 +33,7 @@ const BOTH_WAYS: &str = "To restore that data first, run the command again with 
 pub(super) struct DataDecision {
     /// They get the newest copy of their deleted volumes.
     undeleted: Vec<String>,
-    /// Bind mounts, each with the ID of the snapshot that it gets.
+    /// Claims that have their directories, each with the ID of the snapshot that it gets.
     restored: Vec<(String, String)>,
     /// They start empty.
     discarded: Vec<String>,
@@ -116,6 +116,9 @@ impl Session {
                 (None, live) if live.is_none_or(lacks_volume) && !is_decided => {
                     starting.new_volumes.push(name);
                 }
+                (None, Some(live)) if !lacks_volume(live) && !survey.copies_again => {
+                    starting.directories.push(name);
+                }
                 (None, _) => {}
             }
         }
@@ -149,7 +152,7 @@ impl Session {
             .await
     }
 
-    /// The whole check for the bind mounts of workloads that exist.
+    /// The whole check for the claims of workloads that exist.
     pub(super) async fn settle_newer_data(
         &self,
         workloads: &[&Value],
@@ -157,7 +160,7 @@ impl Session {
     ) -> Result<()> {
         let mounted = Vec::from_iter(workloads.iter().copied().flat_map(named_claims));
         let mut claims = self.list(CLAIM).await?;
-        claims.retain(|claim| bind_source(claim).is_some() && mounted.contains(&claim.name()));
+        claims.retain(|claim| !lacks_volume(claim) && mounted.contains(&claim.name()));
         let starting = StartingClaims {
             namespace: &self.namespace,
             directories: claims.iter().map(|claim| claim.name()).collect(),

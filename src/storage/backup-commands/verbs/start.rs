@@ -32,7 +32,8 @@ pub async fn check_start(
     }
     let is_new = |volume: &Volume| claims.contains(&(volume.claim.name.as_str(), true));
     let wanted = Vec::from_iter(claims.iter().map(|(name, _)| *name));
-    let volumes = covered_directories(cluster, namespace, &wanted).await?;
+    let mut volumes = covered_directories(cluster, namespace, &wanted).await?;
+    volumes.retain(Volume::is_bind_mount);
 
     let mut behind = Vec::new();
     for node in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.node)) {
@@ -66,7 +67,7 @@ pub async fn check_start(
     Ok(behind)
 }
 
-/// The volumes of these claims that are bind mounts with backups, unless a restore is about to give them other data.
+/// The volumes of these claims that have backups and are not replicated, unless a restore is about to give them other data.
 async fn covered_directories(
     cluster: &Cluster,
     namespace: &str,
@@ -78,7 +79,7 @@ async fn covered_directories(
         let has_opted_out = bound
             .iter()
             .any(|(other, frequency)| other.name == volume.name && *frequency == Frequency::Never);
-        volume.is_bind_mount()
+        volume.has_checked_start()
             && volume.claim.namespace == namespace
             && claims.contains(&volume.claim.name.as_str())
             && !has_opted_out

@@ -332,6 +332,15 @@ fn a_project_starts_with_its_newest_data_or_by_the_owners_choice(host: &Host) {
         &["1 KiB then, EMPTY now"],
     );
 
+    let wipe = "sampan app backup diary; sampan compose stop
+        rm $(kubectl get pv $(kubectl get pvc -n diary tables -o jsonpath={.spec.volumeName}) -o jsonpath={.spec..path})/entries";
+    assert_has(
+        &host.refusal("diary", &format!("{wipe}; sampan compose start </dev/null")),
+        &["volume tables is missing, empty or out of date", "--fresh"],
+    );
+    host.run("diary", "sampan compose start --yes");
+    assert_eq!(exec("cat /tables/entries"), "entry");
+
     exec("rm /tables/entries");
     assert_has(
         &host.refusal(

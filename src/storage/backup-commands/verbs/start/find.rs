@@ -26,7 +26,7 @@ pub struct StartingClaims<'a> {
     pub namespace: &'a str,
     /// The node that lists the repository for the `new_volumes`.
     pub node: Option<&'a str>,
-    /// The bind mounts that have their claims.
+    /// The claims that have their directories: bind mounts, and provisioned volumes.
     pub directories: Vec<&'a str>,
     /// Those that have none yet, each with the manifest of its PersistentVolume.
     pub new_directories: Vec<(&'a str, &'a Value)>,
@@ -136,7 +136,7 @@ pub async fn find_newer_data(
         }
         let is_listed = failure.is_none();
 
-        for volume in &request.volumes {
+        for volume in request.volumes.iter().filter(|volume| volume.is_static) {
             // The app has gone on since, or the node would have said more.
             if let Some(snapshot) = volume.status().newer_snapshot {
                 let behind = MissedSnapshot {

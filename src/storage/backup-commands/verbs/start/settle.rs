@@ -51,7 +51,7 @@ pub async fn bring_back(
     Ok(())
 }
 
-/// Lets Pods start on these bind mounts as they are. It needs no repository.
+/// Lets Pods start on these claims as they are. It needs no repository.
 pub async fn accept_directories(
     admin: &Admin,
     namespace: &str,
@@ -62,7 +62,7 @@ pub async fn accept_directories(
     }
     let mut volumes = Volume::list(&admin.cluster.client).await?;
     volumes.retain(|volume| {
-        volume.is_bind_mount()
+        volume.has_checked_start()
             && volume.claim.namespace == namespace
             && claims.contains(&volume.claim.name.as_str())
     });

@@ -55,6 +55,10 @@ pub async fn restore_namespace(
     let mut record = holds.open_for(&operation).await?;
     let (mut facts, uids) = observe(cluster, tasks, dialog, saved, &snapshots).await?;
     facts.has_record = record.exists();
+    // An interrupted run has passed this, and may have written the project's own files since.
+    if !facts.has_record {
+        Box::pin(directories::check_are_current(admin, saved, &facts)).await?;
+    }
 
     let plan = Plan::new(operation, steps::steps(&facts), record.checkpoint());
     let confirmed = plan

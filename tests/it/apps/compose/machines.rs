@@ -217,7 +217,13 @@ fn a_deleted_file_comes_back_alone_and_with_a_removed_app(server: &PoweredMachin
         .split(['`', '\n'])
         .next()
         .unwrap();
-    run(server, &format!("{way_back} --yes"));
+    let checkout = "mv data .data; mkdir data; echo >data/sample";
+    let refusal = try_run(server, &format!("{checkout}; {way_back} --yes")).unwrap_err();
+    assert_has(&refusal, &["nothing was changed", "wiki/data on node pi1"]);
+    run(
+        server,
+        &format!("rm -r data; mv .data data; {way_back} --yes"),
+    );
     assert_eq!(run(server, LIST_FILES), files);
     // A finished Job is not restored, so the set-up service runs again.
     run(server, "sampan compose up --no-docker-check");

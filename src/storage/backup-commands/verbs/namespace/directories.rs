@@ -3,6 +3,8 @@
 //! They are marked as after `restore --from`, and the controller does the rest, even if the command is interrupted. So a
 //! directory without files gets its snapshot once its disk is mounted, and until then neither a Pod nor a backup touches it.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use sampan_api::json::Json as _;
 use sampan_client::nodes::is_ready;
@@ -10,13 +12,63 @@ use sampan_client::{Client, ObjectKey, Resource as _, Waiter};
 use sampan_message::{Untrusted, command};
 use sampan_types::backup::{RECOVER_IN_USE, RECOVER_LATEST, Status};
 use sampan_types::keys;
-use sampan_volumes_backup_core::plan::namespace::SavedObject;
+use sampan_volumes_backup_core::plan::namespace::{SavedNamespace, SavedObject};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::{Volume, annotate};
 use sampan_volumes_backup_repository::config::Config;
 use serde_json::json;
 
-use crate::Dialog;
+use super::steps::{ClaimData, Facts};
+use crate::{Admin, Dialog, NewerData, StartingClaims, find_newer_data};
+
+/// Fails if a project would return to a directory that has files, but not its newest data. Only an empty one is restored.
+pub(super) async fn check_are_current(
+    admin: &Admin,
+    saved: &SavedNamespace,
+    facts: &Facts<'_>,
+) -> anyhow::Result<()> {
+    let mut paths = BTreeMap::new();
+    let mut starting = StartingClaims {
+        namespace: &saved.name,
+        ..StartingClaims::default()
+    };
+    for (claim, data) in &facts.claims {
+        let name = claim.saved.text("spec.volumeName");
+        let is_own = |object: &&SavedObject| {
+            &*object.target.resource.resource == "persistentvolumes" && object.name() == name
+        };
+        let (ClaimData::Directory, Some(object)) = (data, saved.objects.iter().find(is_own)) else {
+            continue;
+        };
+        let frequency = Frequency::of(&PersistentVolumeClaim::from_tree(&claim.saved)?).0;
+        let volume = Volume::of(&PersistentVolume::from_tree(&object.saved)?);
+        if let Some(volume) =
+            volume.filter(|volume| volume.is_bind_mount() && frequency != Frequency::Never)
+        {
+            starting.new_directories.push((claim.name(), &object.saved));
+            paths.insert(claim.name(), (volume.path, volume.node));
+        }
+    }
+    if paths.is_empty() {
+        return Ok(());
+    }
+
+    let mut lines = String::new();
+    for (name, newer) in find_newer_data(admin, &starting).await?.newer {
+        if let (NewerData::OfDirectory(missed), Some((path, node))) = (&newer, paths.get(&*name))
+            && missed.has_files
+        {
+            let path = Untrusted::new(&path.to_string_lossy()).to_string();
+            lines += &format!("\n  {path} on node {node} {}", newer.describe());
+        }
+    }
+    anyhow::ensure!(
+        lines.is_empty(),
+        "nothing was changed:{lines}\nTo restore that data, move what is there aside, and run the command again. To start without it, run `{}` in the project's directory",
+        command!("sampan compose up --fresh")
+    );
+    Ok(())
+}
 
 /// Marks the static volumes of claims that are about to be created, and returns their names.
 pub(super) async fn mark(

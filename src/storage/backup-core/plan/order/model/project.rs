@@ -1,8 +1,7 @@
 //! A seeded model of a project's `./data` on two machines, and one rule: the newest data runs, or the command asked or failed.
-//! Only the return of a removed project may start on older data with a warning.
 //!
-//! The project goes down and up, moves, is removed and returns, and its folder is deleted, wiped or checked out anew. The decisions are the real ones. The
-//! commands and the node's tasks that carry them out are imitated.
+//! The project goes down and up, moves, is removed and returns, and its folder is edited, deleted, wiped or checked out anew.
+//! The decisions are the real ones. The commands and the node's tasks that carry them out are imitated.
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use sampan_types::keys;
@@ -28,6 +27,8 @@ enum OldRule {
     ANewUidHidesSnapshots,
     /// `restore --namespace` neither fills a directory nor compares it.
     AReturnTakesWhatIsThere,
+    /// It names the newer data of a directory that has files, and starts without it. Version 0.8 did so.
+    AReturnOnlyWarns,
     /// The snapshots of a fresh start follow those of the earlier data.
     ADirectoryHasOneLine,
     /// A backup takes a directory that was emptied while its app was down for the newest data.
@@ -41,6 +42,7 @@ const VERSION_0_7: &[OldRule] = &[
     OldRule::UpOnlyWarns,
     OldRule::ANewUidHidesSnapshots,
     OldRule::AReturnTakesWhatIsThere,
+    OldRule::AReturnOnlyWarns,
     OldRule::ADirectoryHasOneLine,
     OldRule::WhatIsBackedUpIsNewest,
     OldRule::AMoveChoosesItsData,
@@ -61,6 +63,8 @@ enum Event {
     Remove,
     /// From the file that the last removal has saved, or that this many removals before it.
     Return(usize),
+    /// The owner changes a file in the project's directory, also while the app is down.
+    Edit,
     DeleteFolder(usize),
     /// Deletes the files, and leaves the directory.
     Wipe(usize),
@@ -119,8 +123,6 @@ struct World {
     given_up: Content,
     /// The writes that a fresh start has left in their line of snapshots, where no prune may touch them.
     set_aside: Content,
-    /// A return has started the app on older data, with a warning.
-    has_returned_behind: bool,
     reached: BTreeSet<&'static str>,
 }
 
@@ -407,6 +409,14 @@ impl World {
 
     fn return_app(&mut self, age: usize) -> Option<()> {
         self.binding = Some(self.removed.iter().nth_back(age)?.clone());
+        let has_files = !self.present().is_empty() || self.home().has_sample;
+        let is_checked = !self.follows(OldRule::AReturnOnlyWarns)
+            && !self.follows(OldRule::AReturnTakesWhatIsThere);
+        if is_checked && has_files && self.find_newer_data(true).is_some() {
+            self.binding = None;
+            self.reached.insert("a return changes nothing");
+            return None;
+        }
         // It may go on with that line.
         self.set_aside.clear();
         if self.follows(OldRule::AReturnTakesWhatIsThere) {
@@ -419,9 +429,6 @@ impl World {
                 self.reached.insert("a return fills the directory");
             }
             let newer = copies.newer_than(&volume, self.home().position.as_ref());
-            self.reached
-                .extend(newer.is_some().then_some("a return is behind"));
-            self.has_returned_behind |= newer.is_some();
             self.warn(newer);
         }
         self.start();
@@ -519,16 +526,15 @@ impl World {
         Err(Breach::RunsWithout(lacking))
     }
 
-    /// No warning counts for a project that `up` has started.
-    fn check_up(&mut self, node: usize, brings_back: Option<bool>) -> Result<(), Breach> {
+    /// No warning counts for a project that a command has started.
+    fn check_command(&mut self, command: impl FnOnce(&mut Self)) -> Result<(), Breach> {
         let was_running = self.is_running;
-        self.up(node, brings_back);
+        command(self);
         if was_running || !self.is_running {
             return Ok(());
         }
         let lacking = &(&self.backed_up() - &self.present()) - &self.given_up;
-        // The app has gone on from older data, since a return has warned of that.
-        if lacking.is_empty() || self.has_returned_behind {
+        if lacking.is_empty() {
             return Ok(());
         }
         Err(Breach::RunsWithout(lacking))
@@ -546,12 +552,15 @@ impl World {
             Event::BackUp => drop(self.back_up(false)),
             Event::Prune => self.prune()?,
             Event::Down => self.is_running = false,
-            Event::Up(node) => self.check_up(node, None)?,
-            Event::UpWithYes(node) => self.check_up(node, Some(true))?,
-            Event::UpWithFresh(node) => self.check_up(node, Some(false))?,
+            Event::Up(node) => self.check_command(|world| world.up(node, None))?,
+            Event::UpWithYes(node) => self.check_command(|world| world.up(node, Some(true)))?,
+            Event::UpWithFresh(node) => self.check_command(|world| world.up(node, Some(false)))?,
             Event::Move => drop(self.move_app()),
             Event::Remove => self.remove(),
-            Event::Return(age) if self.binding.is_none() => drop(self.return_app(age)),
+            Event::Return(age) if self.binding.is_none() => {
+                self.check_command(|world| drop(world.return_app(age)))?
+            }
+            Event::Edit if self.binding.is_some() && !self.present().is_empty() => self.write(),
             Event::DeleteFolder(node) if !self.is_in_use(node) => self.machines[node].files = None,
             Event::Wipe(node) if !self.is_in_use(node) => {
                 self.machines[node].files = Some(Content::new());
@@ -573,7 +582,7 @@ fn draw(seed: u64) -> Vec<Event> {
     let mut random = StdRng::seed_from_u64(seed);
     let event = |_| {
         let one_of_two = random.random_range(0..2);
-        match random.random_range(0..35) {
+        match random.random_range(0..37) {
             0..5 => Event::Write,
             5..10 => Event::BackUp,
             10..12 => Event::Prune,
@@ -589,6 +598,7 @@ fn draw(seed: u64) -> Vec<Event> {
             29 => Event::CheckOut(one_of_two),
             30..33 => Event::UpWithYes(one_of_two),
             33 => Event::UpWithFresh(one_of_two),
+            34..36 => Event::Edit,
             _ => Event::KeepPresent,
         }
     };
@@ -635,8 +645,8 @@ fn the_newest_data_runs_or_the_command_asked_or_failed() {
             "a move",
             "a prune",
             "a restore asks",
+            "a return changes nothing",
             "a return fills the directory",
-            "a return is behind",
             "the owner keeps the present data",
             "the owner takes the newer data",
             "up brings the data back",

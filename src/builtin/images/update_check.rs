@@ -1,4 +1,6 @@
-//! Has the nodes look up whether the apps' tags have moved, and stores the result. It changes no workload.
+//! Has the nodes look up whether the apps' tags have moved or have newer versions, and stores the result. It changes no workload.
+
+mod newer_tags;
 
 use std::collections::HashMap;
 
@@ -17,6 +19,7 @@ use sampan_util::text::bounded;
 use serde_json::Value;
 
 const IMPORTED: &str = "imported, not pulled from a registry";
+const NODE_GONE: &str = "its node has left the cluster";
 const MAX_REASON_BYTES: usize = 300;
 
 /// A way to the lookup route of the kubelets.
@@ -76,6 +79,10 @@ pub async fn check(
             results.push((image, result));
         }
     }
+    // Afterwards, so that a list that runs into a rate limit costs no image its comparison.
+    for (image, result) in &mut results {
+        checker.add_newer_tags(image, result, &last).await;
+    }
     Ok(CheckReport { inventory, results })
 }
 
@@ -127,20 +134,19 @@ impl<'a, T: LookupTransport> Checker<'a, T> {
             running: running.clone(),
             namespace: image.app.namespace.clone(),
             pull_secrets: image.pull_secrets.iter().cloned().collect(),
+            lists_tags: false,
         };
 
         let chosen = choose_nodes(self.nodes, image);
         let mut result = None;
         for node in chosen {
-            let name = node.name();
-            let found = if is_metered(node) && !self.includes_metered {
-                skipped(&format!(
-                    "node {name} is on a metered link; --metered checks it"
-                ))
-            } else if !node.is_ready() {
-                unchecked(CheckStatus::Failed, &format!("node {name} is not ready"))
+            let found = if let Some((status, reason)) = self.obstacle(node) {
+                unchecked(status, &reason)
             } else {
-                match self.look_up(name, &request).await {
+                match self.look_up(node.name(), &request).await {
+                    LookupResponse::Listed(_) => {
+                        unchecked(CheckStatus::Failed, "the node sent an invalid response")
+                    }
                     LookupResponse::Unchanged => CheckedImage::new(image, CheckStatus::UpToDate),
                     LookupResponse::Imported => skipped(IMPORTED),
                     LookupResponse::Failed { message, .. } => {
@@ -154,7 +160,17 @@ impl<'a, T: LookupTransport> Checker<'a, T> {
                 result = Some(found);
             }
         }
-        result.unwrap_or_else(|| unchecked(CheckStatus::Failed, "its node has left the cluster"))
+        result.unwrap_or_else(|| unchecked(CheckStatus::Failed, NODE_GONE))
+    }
+
+    /// Why a node is not asked.
+    fn obstacle(&self, node: &Value) -> Option<(CheckStatus, String)> {
+        let name = node.name();
+        if is_metered(node) && !self.includes_metered {
+            let reason = format!("node {name} is on a metered link; --metered checks it");
+            return Some((CheckStatus::Skipped, reason));
+        }
+        (!node.is_ready()).then(|| (CheckStatus::Failed, format!("node {name} is not ready")))
     }
 
     /// Sends no request whose response follows from an earlier one.
@@ -165,7 +181,12 @@ impl<'a, T: LookupTransport> Checker<'a, T> {
             .pull_secrets
             .iter()
             .map(|name| (&request.namespace, name));
-        let key = serde_json::json!([image, request.running, Vec::from_iter(secrets)]);
+        let key = serde_json::json!([
+            image,
+            request.running,
+            request.lists_tags,
+            Vec::from_iter(secrets)
+        ]);
 
         let of_request = ResponseScope::Request(node.to_owned(), key.to_string());
         let of_node = ResponseScope::Node(node.to_owned());
@@ -249,6 +270,7 @@ mod tests {
     use std::sync::Mutex;
 
     use sampan_api::{Reason, Status};
+    use sampan_kubelet::images::lookup::NewerTags;
     use serde_json::json;
 
     use super::*;
@@ -275,6 +297,11 @@ mod tests {
                 ("old", _) => return Err(Status::new(Reason::NotFound, "").into()),
                 (_, Some("limited")) => failed(FailureKind::RateLimited),
                 (_, Some("down")) => failed(FailureKind::Unreachable),
+                (_, Some("unlisted")) if request.lists_tags => failed(FailureKind::Other),
+                _ if request.lists_tags => LookupResponse::Listed(NewerTags {
+                    same_major: Some("1.5".to_owned()),
+                    newer_major: Some("2.0; reboot".to_owned()),
+                }),
                 ("nuc", _) => LookupResponse::Changed {
                     id: digest.clone(),
                     digest,
@@ -313,7 +340,12 @@ mod tests {
             };
             let mut image = inventory.images().remove(0);
             image.nodes = words.map(str::to_owned).collect();
-            statuses.push(format!("{:?}", checker.check(&image).await.status));
+            let mut result = checker.check(&image).await;
+            let last = record::UpdateCheck::default();
+            checker.add_newer_tags(&image, &mut result, &last).await;
+            let major = result.newer_tags.and_then(|tags| tags.newer_major);
+            assert_eq!(major, None, "the node's text is no tag");
+            statuses.push(format!("{:?}", result.status));
         }
         (
             statuses.join(" "),
@@ -344,6 +376,22 @@ mod tests {
         let (statuses, requests) = run(&images, false).await;
         assert_eq!(statuses, "UpdateAvailable UpToDate Failed Failed");
         assert_eq!(requests, ["nuc r.test/a", "pi r.test/a"]);
+    }
+
+    #[tokio::test]
+    async fn a_version_is_up_to_date_only_if_the_list_of_tags_says_so() {
+        let images = [
+            "unlisted.test/a:1.4 pi",
+            "r.test/a:1.4 pi",
+            "r.test/a:1.5 pi",
+            "r.test/a:1.4@sha256:a pi",
+            "r.test/a:1.4@sha256:a lte",
+        ];
+        let (statuses, _) = run(&images, false).await;
+        assert_eq!(
+            statuses,
+            "Skipped UpdateAvailable UpToDate UpdateAvailable Skipped"
+        );
     }
 
     #[tokio::test]

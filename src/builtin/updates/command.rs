@@ -18,6 +18,11 @@ pub fn for_project_again(namespace: &Value) -> Command {
     pull_and(namespace, command!("sudo sampan compose up --update-again"))
 }
 
+/// Applies the edited Compose file of the project with this Namespace.
+pub fn for_edited_project(namespace: &Value) -> Command {
+    command!("sudo sampan compose up").in_project(project_flags(namespace, namespace.name()))
+}
+
 fn pull_and(namespace: &Value, up: Command) -> Command {
     let project = project_flags(namespace, namespace.name());
     let pull = command!("sudo sampan compose pull").in_project(project.clone());

@@ -61,6 +61,12 @@ pub enum Version {
 }
 
 impl UsedImage {
+    /// The repository and the tag, as the owner has written them.
+    pub fn repository_and_tag(&self) -> Option<(&str, &str)> {
+        let (repository, tag) = self.name.split('@').next()?.rsplit_once(':')?;
+        (!tag.contains('/')).then_some((repository, tag))
+    }
+
     /// Whether the owner has tried the image with this digest or ID, and gone back.
     pub fn has_undone(&self, digest: &str, id: &str) -> bool {
         let mut undone = self.undone.iter();

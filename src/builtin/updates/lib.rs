@@ -14,7 +14,7 @@ use sampan_client::Client;
 use sampan_types::app::App;
 
 use inventory::{Inventory, UsedImage};
-use record::UpdateCheck;
+use record::{CheckedImage, UpdateCheck};
 
 /// The RBAC rule that [`waiting`] needs, beside `list` on Namespaces, Pods and workloads.
 pub const READ_RULE: &str = "get images.sampan.io updatechecks";
@@ -33,7 +33,7 @@ pub enum UpdatesError {
 /// The newer images that a check has found for one app.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WaitingUpdate {
-    /// The tags that have moved, as the app spells them.
+    /// The images whose tags have moved or have a newer version, as the app spells them.
     pub images: BTreeSet<String>,
     /// When a registry last confirmed one of them.
     pub checked_at: Timestamp,
@@ -44,7 +44,7 @@ pub struct WaitingUpdate {
 /// It asks no registry, and makes a single request unless the last check has found something.
 pub async fn waiting(client: &Client) -> Result<BTreeMap<App, WaitingUpdate>, UpdatesError> {
     let last = record::load(client).await?;
-    if last.images.iter().all(|image| image.update.is_none()) {
+    if !last.images.iter().any(CheckedImage::has_update) {
         return Ok(BTreeMap::new());
     }
     let inventory = Inventory::read(client).await?;
@@ -55,16 +55,17 @@ pub async fn waiting(client: &Client) -> Result<BTreeMap<App, WaitingUpdate>, Up
 pub fn still_waiting(last: &UpdateCheck, used: &[UsedImage]) -> BTreeMap<App, WaitingUpdate> {
     let mut waiting = BTreeMap::<App, WaitingUpdate>::new();
     for checked in &last.images {
-        let Some(update) = &checked.update else {
-            continue;
-        };
-        let is_outdated = |image: &&UsedImage| {
-            checked.is_about(image) && !image.has_undone(&update.digest, &update.id)
-        };
-        if let Some(image) = used.iter().find(is_outdated) {
-            let entry = waiting.entry(image.app.clone()).or_default();
-            entry.images.insert(image.name.clone());
-            entry.checked_at = entry.checked_at.max(update.seen_at);
+        for image in used.iter().filter(|image| checked.is_about(image)) {
+            let moved = checked.update.as_ref();
+            let moved = moved.filter(|update| !image.has_undone(&update.digest, &update.id));
+            let newer = checked.newer_tags.as_ref();
+            let newer = newer.filter(|tags| tags.same_major.is_some());
+            let seen_at = moved.map(|update| update.seen_at);
+            if let Some(seen_at) = seen_at.max(newer.map(|tags| tags.seen_at)) {
+                let entry = waiting.entry(image.app.clone()).or_default();
+                entry.images.insert(image.name.clone());
+                entry.checked_at = entry.checked_at.max(seen_at);
+            }
         }
     }
     waiting

@@ -1,6 +1,7 @@
 //! The result of the last check, as the custom resource `updatechecks.images.sampan.io`. Its CRD comes with the first check.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -19,6 +20,7 @@ const FORMAT: u64 = 1;
 const MAX_IMAGES: usize = 800;
 const MAX_BYTES: usize = 800_000;
 const MAX_CONFLICTS: u32 = 5;
+const SCHEMA_DELAY: Duration = Duration::from_millis(300);
 
 /// What is known of newer images, for the whole cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -49,6 +51,20 @@ pub struct CheckedImage {
     /// If the image was not checked, this is from an earlier check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<NewerImage>,
+    /// If the tags could not be listed, this is from an earlier check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newer_tags: Option<NewerVersions>,
+}
+
+/// The newest tags of the same form as the one that runs. At least one is set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NewerVersions {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub same_major: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newer_major: Option<String>,
+    pub seen_at: Timestamp,
 }
 
 /// What a check has found.
@@ -104,6 +120,15 @@ impl CheckedImage {
             && self.image == image.name
     }
 
+    /// The newest tag in the major version that runs. A newer major version is not counted as an update.
+    pub fn newer_version(&self) -> Option<&str> {
+        self.newer_tags.as_ref()?.same_major.as_deref()
+    }
+
+    pub fn has_update(&self) -> bool {
+        self.update.is_some() || self.newer_version().is_some()
+    }
+
     pub fn is_checked(&self) -> bool {
         !matches!(self.status, CheckStatus::Skipped | CheckStatus::Failed)
     }
@@ -122,6 +147,12 @@ impl UpdateCheck {
         result
     }
 
+    /// The newer tags that an earlier check has found for an image.
+    pub fn newer_tags(&self, image: &UsedImage) -> Option<NewerVersions> {
+        let mut earlier = self.images.iter().filter(|old| old.is_about(image));
+        earlier.find_map(|old| old.newer_tags.clone())
+    }
+
     /// Takes in the results for some apps. Those of the other apps stay while their images are in use.
     pub fn merge(&mut self, results: &[CheckedImage], used: &[UsedImage]) {
         self.images.retain(|old| {
@@ -136,7 +167,7 @@ impl UpdateCheck {
         }
 
         // If not all fit, the namespaces take turns, so that one with many images crowds no other out.
-        self.images.sort_by_key(|image| image.update.is_none());
+        self.images.sort_by_key(|image| !image.has_update());
         let mut counts = BTreeMap::new();
         let mut ranked = Vec::from_iter(self.images.drain(..).map(|image| {
             let count = counts.entry(image.namespace.clone()).or_insert(0_usize);
@@ -170,8 +201,10 @@ impl CustomResource for UpdateCheck {
         let text = json!({"type": "string"});
         let time = json!({"type": "string", "format": "date-time"});
         let update = whole(json!({"digest": text, "id": text, "seenAt": time}));
+        let newer_tags = object(json!({"sameMajor": text, "newerMajor": text, "seenAt": time}));
         let image = object(json!({
             "namespace": text, "app": text, "image": text, "running": text, "status": text, "reason": text, "update": update,
+            "newerTags": newer_tags,
         }));
         object(
             json!({"format": {"type": "integer", "minimum": 1}, "weeklyCheckAt": time, "images": array(image)}),
@@ -211,6 +244,12 @@ pub async fn store(client: &Client, change: impl Fn(&mut UpdateCheck)) -> Result
             Some(_) => client.update(&record).await,
         };
         match written {
+            // An older CRD has pruned a field. The API server takes a moment to follow the new one.
+            Ok(stored) if stored.images != record.images && conflicts < MAX_CONFLICTS => {
+                conflicts += 1;
+                crd::define::<UpdateCheck>(client).await?;
+                tokio::time::sleep(SCHEMA_DELAY).await;
+            }
             Ok(_) => return Ok(()),
             Err(error)
                 if (error.is_conflict() || error.is_already_exists())

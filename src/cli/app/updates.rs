@@ -10,7 +10,7 @@ use sampan_message::Untrusted;
 
 use sampan_images::update_check::{self, CheckOptions, CheckReport, LookupTransport};
 use sampan_kubelet::images::lookup::{LOOKUP_PATH, LookupRequest, LookupResponse};
-use sampan_types::app::App;
+use sampan_types::app::{App, AppKind};
 use sampan_updates::command;
 use sampan_updates::inventory::UsedImage;
 use sampan_updates::record::{CheckStatus, CheckedImage};
@@ -26,10 +26,12 @@ pub(super) const COMMAND: &str = "updates";
 const NAME: &str = "NAME";
 const NAMESPACE: &str = "namespace";
 const METERED: &str = "metered";
+const MAJOR_HEADING: &str =
+    "Newer major versions. Read their release notes first, as the data may need a migration:";
 
 pub(super) fn cli() -> Command {
     volume::command_with_options(COMMAND)
-        .about("Ask the registries which apps have a newer image; nothing is downloaded or updated")
+        .about("Ask the registries which apps have a newer image or version; nothing is downloaded or updated")
         .mut_arg(NAMESPACE, |argument| {
             argument.help("Look only in this namespace")
         })
@@ -122,6 +124,26 @@ fn command_of(report: &CheckReport, image: &UsedImage, result: &CheckedImage) ->
     Some(command::for_image(image, &update.digest, namespace).to_string())
 }
 
+fn newer_major(result: &CheckedImage) -> Option<&str> {
+    result.newer_tags.as_ref()?.newer_major.as_deref()
+}
+
+/// Which line to change, and where, for an image to have this tag.
+fn edit_of(image: &UsedImage, tag: &str) -> String {
+    let place = match image.app.kind {
+        AppKind::ComposeProject => format!("the Compose file, service {}", image.container),
+        AppKind::Instance => format!("the chart's values or the manifest of {}", image.workload),
+        AppKind::Workload => format!("the manifest of {}", image.workload),
+    };
+    let (repository, _) = image.repository_and_tag().unwrap_or_default();
+    format!(
+        "  in {}, change `image: {}` to `image: {}:{tag}`",
+        Untrusted::new(&place),
+        Untrusted::new(&image.name),
+        Untrusted::new(repository)
+    )
+}
+
 fn to_json(report: &CheckReport) -> Value {
     let entries = report.results.iter().map(|(image, result)| {
         json!({
@@ -130,6 +152,7 @@ fn to_json(report: &CheckReport) -> Value {
             "reason": Some(&result.reason).filter(|reason| !reason.is_empty()),
             "digest": result.update.as_ref().map(|update| &update.digest),
             "command": command_of(report, image, result),
+            "newerVersion": result.newer_version(), "newerMajorVersion": newer_major(result),
         })
     });
     entries.collect()
@@ -146,6 +169,7 @@ fn title(app: &App) -> String {
 fn describe(report: &CheckReport) -> Vec<String> {
     // The images, and the commands.
     let mut updates = BTreeMap::<String, [BTreeSet<String>; 2]>::new();
+    let mut majors = BTreeSet::new();
     let mut unchecked = BTreeSet::new();
     let mut current = BTreeSet::new();
     for (image, result) in &report.results {
@@ -157,6 +181,24 @@ fn describe(report: &CheckReport) -> Vec<String> {
                 Untrusted::new(&result.reason)
             ));
         }
+        if let Some(tag) = newer_major(result) {
+            let name = Untrusted::new(&image.name);
+            majors.insert(format!("  {app}: {name}: {tag}"));
+        }
+        if let Some(tag) = result.newer_version() {
+            let heading = format!("{app} has a newer version");
+            let [images, steps] = updates.entry(heading).or_default();
+            images.insert(tag.to_owned());
+            steps.insert(edit_of(image, tag));
+            if image.app.kind == AppKind::ComposeProject {
+                let namespace = report.inventory.namespace(&image.app.namespace);
+                // It sorts after the edits.
+                steps.insert(format!(
+                    "  then: {}",
+                    command::for_edited_project(namespace)
+                ));
+            }
+        }
         if let Some(command) = command_of(report, image, result) {
             let finding = match result.status {
                 CheckStatus::Undone => "has an update that you have undone",
@@ -166,7 +208,7 @@ fn describe(report: &CheckReport) -> Vec<String> {
             let [images, commands] = updates.entry(format!("{app} {finding}")).or_default();
             images.insert(image.name.clone());
             commands.insert(format!("  {command}"));
-        } else if result.is_checked() {
+        } else if result.is_checked() && result.newer_tags.is_none() {
             current.insert((&image.app, &image.name));
         }
     }
@@ -176,6 +218,11 @@ fn describe(report: &CheckReport) -> Vec<String> {
         let images = Vec::from_iter(images.iter().map(String::as_str)).join(", ");
         lines.push(format!("{heading}: {}", Untrusted::new(&images)));
         lines.extend(commands.iter().cloned());
+        lines.push(String::new());
+    }
+    if !majors.is_empty() {
+        lines.push(MAJOR_HEADING.to_owned());
+        lines.extend(majors);
         lines.push(String::new());
     }
     if !unchecked.is_empty() {

@@ -108,7 +108,7 @@ fn message(results: &[CheckedImage], now: Timestamp) -> Option<Problem> {
             count => Some(format!("{named} and {} more", count - MAX_NAMES)),
         }
     };
-    let outdated = apps(|result| result.update.is_some());
+    let outdated = apps(CheckedImage::has_update);
     let failed = apps(|result| result.status == CheckStatus::Failed);
     let clauses = [
         outdated.map(|apps| format!("newer images for {apps}")),

@@ -46,6 +46,7 @@ fn updates_are_noticed_and_never_applied_unasked() {
     the_weekly_message_names_the_apps(machine, &ntfy);
     the_printed_commands_apply_the_updates(machine, &report);
     a_digest_that_has_left_the_registry_has_a_cure(machine, &registry);
+    newer_versions_are_named(machine, &registry);
     drop(registry);
     a_rate_limit_is_reported_and_heeded(machine);
 }
@@ -203,7 +204,8 @@ fn unchanged_tags_cost_no_pull(machine: &Machine, registry: &Distribution) {
     assert!(!requests.is_empty());
     for line in requests {
         assert!(
-            line.contains("\"HEAD ") && !line.contains("/own/"),
+            (line.contains("\"HEAD ") || line.contains("/web/tags/list"))
+                && !line.contains("/own/"),
             "{line}"
         );
     }
@@ -363,6 +365,44 @@ fn a_digest_that_has_left_the_registry_has_a_cure(machine: &Machine, registry: &
     });
     machine.run(&cure);
     assert_eq!(machine.versions(), "4 2 2");
+}
+
+fn newer_versions_are_named(machine: &Machine, registry: &Distribution) {
+    for tag in ["1.25.4", "1.25.10", "1.26.0-rc1", "1.27.0-alpine", "2.0.1"] {
+        registry.push(&format!("forge:{tag}"), tag, tag);
+    }
+    // As the CRD of 0.8.0, it would prune the finding.
+    let field =
+        "/spec/versions/0/schema/openAPIV3Schema/properties/images/items/properties/newerTags";
+    let patch = json!([{"op": "remove", "path": field}]);
+    machine.run(&format!(
+        "kubectl patch crd updatechecks.images.sampan.io --type=json -p '{patch}'
+        kubectl create deployment forge --image=registry.test/forge:1.25.4"
+    ));
+    machine.wait_for_rollouts();
+
+    let report = machine.run("sampan app updates forge");
+    assert_has(
+        &report,
+        &[
+            "forge (namespace default) has a newer version: 1.25.10\n",
+            "Deployment/forge, change `image: registry.test/forge:1.25.4` to `image: registry.test/forge:1.25.10`",
+            "registry.test/forge:1.25.4: 2.0.1",
+        ],
+    );
+    assert!(
+        !report.contains("up to date") && !report.contains("sudo"),
+        "{report}"
+    );
+    let found: Value =
+        serde_json::from_str(&machine.run("sampan app updates forge -o json")).unwrap();
+    let fields = ["status", "newerVersion", "newerMajorVersion"].map(|name| &found[0][name]);
+    assert_eq!(fields, ["updateAvailable", "1.25.10", "2.0.1"]);
+    let marks = || machine.run("sampan app list").matches(", update").count();
+    assert_eq!(marks(), 1);
+
+    machine.run("kubectl set image deployment/forge forge=registry.test/forge:1.25.10");
+    assert_eq!(marks(), 0);
 }
 
 /// Debian's registry has no rate limit, so a stub takes its port.

@@ -1,4 +1,4 @@
-//! Finds out whether a tag still leads to the image that runs. It reads manifests, and stores nothing.
+//! Finds out whether a tag still leads to the image that runs, and which tags are newer. It stores nothing.
 //!
 //! containerd has no call that resolves a tag without pulling it, so `client` speaks the distribution protocol itself.
 
@@ -8,6 +8,7 @@ mod proxy;
 mod rate_limits;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use std::time::Duration;
 
@@ -24,15 +25,18 @@ use crate::runtime::registries::{Registries, access};
 use client::{RegistryError, Repository};
 use proxy::Proxies;
 pub(super) use rate_limits::RateLimits;
+pub use versions::{NewerTags, VersionTag};
 
 /// On a kubelet: takes a [`LookupRequest`], and returns a [`LookupResponse`].
 pub const LOOKUP_PATH: &str = "/images/lookup";
 /// For all mirrors together. It is below the timeout of API clients.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(50);
 const HOST_TIMEOUT: Duration = Duration::from_secs(20);
+/// For all pages of a list of tags.
+const LIST_TIMEOUT: Duration = Duration::from_secs(45);
 const MAX_MESSAGE_BYTES: usize = 300;
 
-/// Asks whether a tag has moved.
+/// Asks whether a tag has moved, or which tags are newer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LookupRequest {
@@ -43,6 +47,9 @@ pub struct LookupRequest {
     pub namespace: String,
     /// The node reads them itself, which it may only for its own Pods.
     pub pull_secrets: Vec<String>,
+    /// Whether it asks for [`LookupResponse::Listed`].
+    #[serde(default)]
+    pub lists_tags: bool,
 }
 
 /// Where a tag leads, for the node's platform.
@@ -55,6 +62,7 @@ pub enum LookupResponse {
         digest: String,
         id: String,
     },
+    Listed(NewerTags),
     /// No registry was asked: it may have a stranger's image of that name.
     Imported,
     Failed {
@@ -108,6 +116,7 @@ struct Lookup<'a> {
     /// A canonical name with a tag.
     image: &'a str,
     running: RunningImage,
+    lists_tags: bool,
     architecture: &'a str,
     logins: Vec<AuthConfig>,
     proxies: Proxies,
@@ -147,6 +156,7 @@ impl Puller {
         let lookup = Lookup {
             image: &image,
             running,
+            lists_tags: request.lists_tags,
             architecture: self.settings.architecture,
             logins: logins.into_iter().map(|login| login.auth).collect(),
             proxies: Proxies::from_environment(),
@@ -206,16 +216,29 @@ impl Lookup<'_> {
                 for login in login::for_host(&self.logins, &host.host, host.is_mirror) {
                     let mut repository =
                         Repository::new(&host, self.image, login, &self.proxies, self.rate_limits);
-                    result = self.compare(&mut repository).await;
+                    result = if self.lists_tags {
+                        self.list(&mut repository).await
+                    } else {
+                        self.compare(&mut repository).await
+                    };
                     // Some registries hide a private repository behind a 404.
-                    if !matches!(result, Err(RegistryError::Denied | RegistryError::NotFound)) {
+                    if !matches!(
+                        result,
+                        Err(RegistryError::Denied
+                            | RegistryError::NotFound
+                            | RegistryError::NoTagList)
+                    ) {
                         break;
                     }
                 }
                 result
             };
-            let result = timeout(HOST_TIMEOUT, attempts).await;
-            match result.unwrap_or(Err(RegistryError::Timeout)) {
+            let (patience, too_slow) = if self.lists_tags {
+                (LIST_TIMEOUT, RegistryError::TooManyTags)
+            } else {
+                (HOST_TIMEOUT, RegistryError::Timeout)
+            };
+            match timeout(patience, attempts).await.unwrap_or(Err(too_slow)) {
                 Ok(response) => return response,
                 Err(error) => errors.push((host.host, error)),
             }
@@ -232,11 +255,28 @@ impl Lookup<'_> {
         failed(Vec::from_iter(messages).join("; "), kind)
     }
 
+    fn tag(&self) -> &str {
+        self.image.rsplit(':').next().unwrap_or_default()
+    }
+
+    async fn list(&self, repository: &mut Repository<'_>) -> Result<LookupResponse, RegistryError> {
+        let Some(running) = VersionTag::parse(self.tag()) else {
+            return Ok(LookupResponse::Listed(NewerTags::default()));
+        };
+        let is_wanted = |tag: &str| tag == self.tag() || running.is_followed_by(tag);
+        let tags = repository.tags(is_wanted).await?;
+        // Such a list is incomplete, and does not show that the tag is the newest.
+        if tags.is_empty() {
+            return Err(RegistryError::NoTagList);
+        }
+        Ok(LookupResponse::Listed(running.newest(&tags)))
+    }
+
     async fn compare(
         &self,
         repository: &mut Repository<'_>,
     ) -> Result<LookupResponse, RegistryError> {
-        let tag = self.image.rsplit(':').next().unwrap_or_default();
+        let tag = self.tag();
         // Registries do not count a HEAD as a pull, and it settles most lookups.
         let digest = repository.digest_of(tag).await?;
         if digest.is_some_and(|digest| self.running.digests.contains(&digest)) {

@@ -70,6 +70,7 @@ async fn resolve(
         },
         namespace: String::new(),
         pull_secrets: Vec::new(),
+        lists_tags: false,
     };
     match ask(client, node, LOOKUP_PATH, &request).await? {
         LookupResponse::Unchanged => Some(recorded.clone()),
@@ -78,7 +79,9 @@ async fn resolve(
             digest,
             ..named
         }),
-        LookupResponse::Imported | LookupResponse::Failed { .. } => None,
+        LookupResponse::Listed(_) | LookupResponse::Imported | LookupResponse::Failed { .. } => {
+            None
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads the manifests of one repository on one host, by the OCI distribution protocol.
+//! Reads the manifests and tags of one repository on one host, by the OCI distribution protocol.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
@@ -12,12 +12,13 @@ use sampan_cri::import::reference::repository;
 use sampan_cri::runtime::v1::AuthConfig;
 use sampan_net::{ClientConfig, ClientTls, HttpClient, Trust};
 use serde::Deserialize;
+use tokio::time::timeout;
 use url::{Origin, Url};
 
 use super::login::{self, Authentication};
 use super::proxy::Proxies;
 use super::rate_limits::short_wait;
-use super::{FailureKind, RateLimits};
+use super::{FailureKind, HOST_TIMEOUT, RateLimits};
 use crate::runtime::registries::access::RegistryHost;
 
 const MAX_BODY_BYTES: usize = 4 << 20;
@@ -25,6 +26,9 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 const MAX_ATTEMPTS: usize = 8;
 /// An index may list further indexes.
 const MAX_DEPTH: usize = 4;
+const TAGS_PER_PAGE: usize = 1000;
+const MAX_TAG_PAGES: usize = 200;
+const MAX_KEPT_TAGS: usize = 20_000;
 const MANIFEST_TYPES: [&str; 4] = [
     oci::OCI_INDEX,
     oci::DOCKER_INDEX,
@@ -46,6 +50,10 @@ pub(super) enum RegistryError {
     Denied,
     #[error("does not have this tag")]
     NotFound,
+    #[error("gives no list of tags that has this one")]
+    NoTagList,
+    #[error("has more tags than can be read")]
+    TooManyTags,
     #[error("has no image for {0} under this tag")]
     NoPlatform(String),
     #[error("responded with {0}")]
@@ -81,6 +89,11 @@ pub(super) struct ResolvedImage {
 struct ManifestBody {
     manifests: Option<Vec<Descriptor>>,
     config: Option<Descriptor>,
+}
+
+#[derive(Deserialize)]
+struct TagsBody {
+    tags: Option<Vec<String>>,
 }
 
 /// Registries use either name, or both.
@@ -166,15 +179,56 @@ impl<'a> Repository<'a> {
         Err(invalid())
     }
 
-    /// Follows redirects, and answers one challenge of each origin.
+    /// The tags for which `is_wanted` holds, from all pages of the list.
+    pub(super) async fn tags(
+        &mut self,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<String>, RegistryError> {
+        let mut url = self.url(&format!("tags/list?n={TAGS_PER_PAGE}"))?;
+        let mut tags = Vec::new();
+        for _ in 0..MAX_TAG_PAGES {
+            let page = timeout(HOST_TIMEOUT, self.request(Method::GET, url.clone())).await;
+            let page = match page.unwrap_or(Err(RegistryError::Timeout)) {
+                Err(RegistryError::NotFound) => return Err(RegistryError::NoTagList),
+                page => page?,
+            };
+            let body = serde_json::from_slice::<TagsBody>(page.body());
+            let body = body.map_err(|_| RegistryError::Invalid("list of tags"))?;
+            tags.extend(body.tags.into_iter().flatten().filter(|tag| is_wanted(tag)));
+            if tags.len() > MAX_KEPT_TAGS {
+                break;
+            }
+            let Some(next) = next_page(&page) else {
+                return Ok(tags);
+            };
+            // Only the query is taken, so that the login stays with this host and repository.
+            let next = url.join(next);
+            url.set_query(next.map_err(|_| RegistryError::Invalid("link"))?.query());
+        }
+        Err(RegistryError::TooManyTags)
+    }
+
+    fn url(&self, path: &str) -> Result<Url, RegistryError> {
+        let url = format!("{}/{}/{path}", self.host.base_url, self.name);
+        Url::parse(&url).map_err(RegistryError::unreachable)
+    }
+
     async fn manifest(
         &mut self,
         method: Method,
         reference: &str,
     ) -> Result<Response<Bytes>, RegistryError> {
-        let url = format!("{}/{}/manifests/{reference}", self.host.base_url, self.name);
-        let mut url = Url::parse(&url).map_err(RegistryError::unreachable)?;
-        if self.host.is_mirror {
+        let url = self.url(&format!("manifests/{reference}"))?;
+        self.request(method, url).await
+    }
+
+    /// Follows redirects, and answers one challenge of each origin.
+    async fn request(
+        &mut self,
+        method: Method,
+        mut url: Url,
+    ) -> Result<Response<Bytes>, RegistryError> {
+        if self.host.is_mirror && !url.query_pairs().any(|(name, _)| name == "ns") {
             url.query_pairs_mut().append_pair("ns", self.registry);
         }
         let own_origin = url.origin();
@@ -324,6 +378,16 @@ impl<'a> Repository<'a> {
 
 fn header_of(response: &Response<Bytes>, name: impl AsHeaderName) -> Option<&str> {
     response.headers().get(name)?.to_str().ok()
+}
+
+/// The target of the `Link` header whose relation is `next`.
+fn next_page(response: &Response<Bytes>) -> Option<&str> {
+    let headers = response.headers().get_all(header::LINK).iter();
+    let mut links = headers.flat_map(|header| header.to_str().unwrap_or_default().split('<'));
+    links.find_map(|link| {
+        let (target, parameters) = link.split_once('>')?;
+        parameters.contains("next").then_some(target)
+    })
 }
 
 fn successful(response: Response<Bytes>) -> Result<Response<Bytes>, RegistryError> {

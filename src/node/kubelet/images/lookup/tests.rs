@@ -58,16 +58,22 @@ fn ok(body: String) -> (String, String) {
 
 /// Looks `app:1` up for a node that runs the version `old`, with the login `u:p`.
 async fn look_up(stub: &Stub, is_cached: bool) -> LookupResponse {
-    look_up_by(&Registries::default(), stub, is_cached).await
+    look_up_by(&Registries::default(), stub, is_cached, false).await
 }
 
-async fn look_up_by(registries: &Registries, stub: &Stub, is_cached: bool) -> LookupResponse {
+async fn look_up_by(
+    registries: &Registries,
+    stub: &Stub,
+    is_cached: bool,
+    lists_tags: bool,
+) -> LookupResponse {
     let lookup = Lookup {
         image: &format!("{}/app:1", stub.address),
         running: RunningImage {
             id: is_cached.then(|| oci::digest(b"old")),
             digests: vec![oci::digest(manifest("old").as_bytes())],
         },
+        lists_tags,
         architecture: "arm64",
         logins: vec![AuthConfig {
             auth: "dTpw".to_owned(),
@@ -123,7 +129,7 @@ async fn a_pull_secret_goes_to_its_registry_and_to_no_mirror() {
     let registries = serde_json::from_value(settings).unwrap();
 
     assert_eq!(
-        look_up_by(&registries, &registry, true).await,
+        look_up_by(&registries, &registry, true, false).await,
         new_version()
     );
     assert!(registry.requests.lock().concat().contains("Basic dTpw"));
@@ -184,6 +190,49 @@ async fn a_bad_response_is_a_failure_and_never_an_update() {
         let found = look_up(&stub, true).await;
         assert!(
             matches!(&found, LookupResponse::Failed { message, .. } if message.contains(expected)),
+            "{found:?}, not {expected}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn tags_are_read_from_all_pages_of_their_own_host() {
+    let stub = serve(|_, head| {
+        if head.starts_with("GET /v2/app/tags/list?last=2 ") {
+            return ok(json!({"tags": ["3", "latest"]}).to_string());
+        }
+        let link = "link: <http://elsewhere.invalid/other?last=2>; rel=\"next\"";
+        (
+            format!("200 OK\r\n{link}"),
+            json!({"tags": ["1", "2"]}).to_string(),
+        )
+    })
+    .await;
+    let expected = NewerTags {
+        same_major: None,
+        newer_major: Some("3".to_owned()),
+    };
+    let found = look_up_by(&Registries::default(), &stub, true, true).await;
+    assert_eq!(found, LookupResponse::Listed(expected));
+    assert_eq!(stub.requests.lock().len(), 2);
+}
+
+#[tokio::test]
+async fn a_bad_or_endless_list_of_tags_is_a_failure() {
+    let own = || json!({"tags": ["1"]}).to_string();
+    for (response, expected) in [
+        (ok("<html>".to_owned()), "invalid list of tags"),
+        (ok(json!({"tags": null}).to_string()), "no list of tags"),
+        (("404 No".to_owned(), own()), "no list of tags"),
+        (
+            ("200 OK\r\nlink: <?last=1>; rel=next".to_owned(), own()),
+            "more tags than",
+        ),
+    ] {
+        let stub = serve(move |_, _| response.clone()).await;
+        let found = look_up_by(&Registries::default(), &stub, true, true).await;
+        assert!(
+            matches!(&found, LookupResponse::Failed { message, kind: FailureKind::Other } if message.contains(expected)),
             "{found:?}, not {expected}"
         );
     }

@@ -5,6 +5,7 @@ use sampan_types::keys::BACKUP_STATUS;
 
 pub mod app_move;
 pub mod apps;
+pub mod container_paths;
 pub mod database;
 pub(crate) mod dating;
 pub mod deleted;

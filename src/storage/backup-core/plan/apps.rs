@@ -9,6 +9,7 @@ use sampan_types::app::{App, AppKind, volume_title, workload_of};
 use sampan_types::keys;
 use serde_json::{Value, json};
 
+use super::container_paths::ContainerPaths;
 use crate::inventory::{self, Access};
 use crate::update::undo::UndoSubject;
 use crate::update::workload;
@@ -26,6 +27,7 @@ pub struct AppContents {
     pub written: BTreeSet<String>,
     /// The host paths that a workload can write to without a claim, and the logs of its databases, that no snapshot has.
     pub host_paths: BTreeSet<String>,
+    pub container_paths: ContainerPaths,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +56,7 @@ impl AppContents {
             claims: BTreeMap::new(),
             written: BTreeSet::new(),
             host_paths: BTreeSet::new(),
+            container_paths: ContainerPaths::default(),
         }
     }
 
@@ -165,6 +168,8 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
     for contents in apps.values_mut() {
         let own = workloads.iter().filter(is_current);
         let own = Vec::from_iter(own.filter(|object| contents.has_pod(object)));
+        contents.container_paths =
+            ContainerPaths::of(&own, &Vec::from_iter(contents.claims.keys()));
         let is_project = contents.app.kind == AppKind::ComposeProject;
         let mut all = namespaces.iter();
         let namespace =

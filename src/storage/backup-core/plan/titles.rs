@@ -1,6 +1,6 @@
 //! The owner's names for claims, such as `./data` or `pg_data`, which a Compose project stores under names with a hash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use sampan_api::json::Json as _;
@@ -199,11 +199,24 @@ impl VolumeTitles {
                 },
             );
         }
-        let found = found.or_else(|| {
-            innermost(&absolute(working_dir, text), &|entry| {
-                entry.directory.clone()
-            })
-        });
+        let path = absolute(working_dir, text);
+        let mut found = found.or_else(|| innermost(&path, &|entry| entry.directory.clone()));
+        if text.starts_with('/') {
+            let seen = app.container_paths.resolve(&path).into_iter();
+            let seen = seen.map(|(claim, rest)| (ObjectKey::new(&app.app.namespace, claim), rest));
+            let mut meanings = BTreeSet::from_iter(seen.chain(found));
+            if meanings.len() > 1 {
+                let choices = meanings.iter().map(|(claim, rest)| {
+                    let path = Path::new(self.title(claim)).join(rest);
+                    shell_word(&path.to_string_lossy())
+                });
+                return Err(TitleError::Ambiguous {
+                    text: shell_word(text),
+                    choices: Vec::from_iter(choices).join(", "),
+                });
+            }
+            found = meanings.pop_first();
+        }
         match (found, &claims[..]) {
             (Some(found), _) if !text.is_empty() => Ok(found),
             (None, [only]) if !climbs && !text.is_empty() && !text.starts_with('/') => {
@@ -327,6 +340,43 @@ mod tests {
             let found = titles().locate(&all[app], text, Path::new(directory));
             let found = found.map(|(claim, path)| format!("{}:{}", claim.name, path.display()));
             assert_eq!(found.unwrap_or_default(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_containers_path_is_found_unless_it_has_several_meanings() {
+        let claim = |name: &str| json!({"metadata": {"namespace": "n", "name": name}});
+        let claims = ["a", "b"].map(claim);
+        let volume =
+            |name: &str| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
+        let mount = |name: &str, path: &str, part: &str| json!({"name": name, "mountPath": path, "subPath": part});
+        let first = [
+            mount("a", "/srv/", ""),
+            mount("b", "/srv/inner", "part"),
+            mount("memory", "/srv/tmp", ""),
+            mount("a", "/data", ""),
+        ];
+        let spec = json!({
+            "volumes": [volume("a"), volume("b"), {"name": "memory", "emptyDir": {}}],
+            "containers": [{"volumeMounts": first}, {"volumeMounts": [mount("b", "/data", "")]}],
+        });
+        let pod = json!({"kind": "Pod", "metadata": {"namespace": "n", "name": "p"}, "spec": spec});
+        let app = apps::of(&[pod], &claims, &[]).remove(0);
+        for (text, expected) in [
+            ("/srv/x/y", "a:x/y"),
+            ("/srv", "a:"),
+            ("/srv/inner", "b:part"),
+            ("/srv/x/../inner/y", "b:part/y"),
+            ("/srv/tmp/x", "is in no volume"),
+            ("/srv2/x", "is in no volume"),
+            ("/data/x", "one of these: a/x, b/x"),
+        ] {
+            match VolumeTitles::of(&claims, &[]).locate(&app, text, Path::new("/")) {
+                Ok((claim, path)) => {
+                    assert_eq!(format!("{}:{}", claim.name, path.display()), expected)
+                }
+                Err(error) => assert!(error.to_string().contains(expected), "{text}: {error}"),
+            }
         }
     }
 

@@ -339,6 +339,8 @@ fn of_app() -> Restore {
             name: NAMESPACE.to_owned(),
         },
         title: NAMESPACE.to_owned(),
+        container_paths: sampan_volumes_backup_core::plan::container_paths::ContainerPaths::default(
+        ),
         workloads: BTreeSet::new(),
         claims: CLAIMS
             .map(|claim| (claim.to_owned(), format!("./{claim}")))

@@ -377,6 +377,15 @@ async fn an_overview_does_not_open_a_connection_for_each_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_kubelet_with_a_fresh_lease_is_not_down() {
+    let slow = Err(Failure::Timeout(TIMEOUT));
+    let world = World::healthy()
+        .responding(Query::KubeletMetrics("pi".into()), slow)
+        .with(Kind::Lease, "pi", json!({"spec": {"renewTime": ago(5)}}));
+    world.expect("node/pi", Layer::None, "").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_kubelet_that_was_not_waited_for_is_not_called_stopped() {
     let waiting = json!({"ready": false, "state": {"waiting": {"reason": "ContainerCreating"}}});
     World::healthy()

@@ -275,11 +275,8 @@ pub(super) fn kubelet_unreachable(reader: &Reader<'_>, node: &Value) -> Outcome 
     let query = Query::KubeletMetrics(node.name().to_owned());
     let failure = match reader.fact(&query, Need::Required)? {
         Ok(_) => return Ok(None),
-        // The metrics take seconds on a slow link, so only the Lease tells.
-        Err(failure @ Failure::Timeout(_)) if link(node).is_remote() => {
-            return Err(reader.record_gap(query, Need::Detail, failure));
-        }
-        Err(failure @ (Failure::Timeout(_) | Failure::Status(500 | 502..=504, _))) => failure,
+        Err(failure @ Failure::Status(500 | 502..=504, _)) => failure,
+        // The metrics take seconds on a busy node or a slow link, so after a timeout only the Lease tells.
         Err(failure) => return Err(reader.record_gap(query, Need::Detail, failure)),
     };
     let cause = format!(

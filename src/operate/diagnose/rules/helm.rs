@@ -48,12 +48,12 @@ fn not_installed(reader: &Reader<'_>, chart: &Value) -> Outcome {
     if current["status"] != "True" {
         let message = message_of(current);
         let mut cause = text!(
-            "HelmChart {name} is not installed: {}",
+            "HelmChart {name} is not installed{}",
             if message.is_empty() {
-                current.text("reason").into()
+                text!(": {}", current.text("reason"))
             } else {
                 // Helm's errors quote values, which may come from a Secret.
-                private(message)
+                private(&format!(": {message}"))
             }
         );
         let target = chart.text("spec.targetNamespace");

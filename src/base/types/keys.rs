@@ -21,6 +21,8 @@ pub const ENFORCE_LOAD_BALANCER_TAINTS: &str = "sampan.io/enforce-load-balancer-
 pub const KUBERNETES_MINOR: &str = "sampan.io/kubernetes-minor";
 /// With the value `true` on the Secret of the targets, so that only a user who may choose them can turn it on.
 pub const LOG_LINES: &str = "sampan.io/log-lines";
+/// The ConfigMap in `kube-system` that has the errors of each server's manifests, as lines of `FILE:LINE: message`.
+pub const MANIFEST_ERRORS: &str = "sampan-manifest-errors";
 pub const MANIFESTS: &str = "sampan.io/manifests";
 /// On a Node: its [`Order`](crate::reboot::Order).
 pub const REBOOT: &str = "sampan.io/reboot";

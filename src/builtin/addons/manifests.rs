@@ -5,6 +5,7 @@
 mod files;
 mod inventory;
 mod parse;
+mod published;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +38,7 @@ const MANAGER: &str = "sampan-manifests";
 /// How long an object must be absent from every file. Editors and `git checkout` remove files for a moment.
 const PRUNE_DELAY: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+const PUBLISH_RETRY: Duration = Duration::from_secs(10);
 /// Further problems are only counted.
 const MAX_REPORTED: usize = 20;
 const MAX_MESSAGE_CHARS: usize = 1000;
@@ -84,6 +86,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
         hasher: RandomState::new(),
         absent_since: HashMap::new(),
         failures: 0,
+        published: None,
         settings,
     };
     api.run("manifests", &mut deployer).await;
@@ -100,6 +103,8 @@ struct Deployer {
     hasher: RandomState,
     absent_since: HashMap<ObjectId, Instant>,
     failures: u32,
+    /// The errors as the cluster has them. `None` if that is unknown.
+    published: Option<String>,
 }
 
 impl Reconcile for Deployer {
@@ -146,7 +151,7 @@ impl Reconcile for Deployer {
         if let Err(error) = &result {
             problems.push(Problem::of_file("inventory", error));
         }
-        self.report(&problems, &inventory, api);
+        self.report(&problems, &inventory, api).await;
         self.inventory = Some(inventory);
         result
     }
@@ -162,7 +167,8 @@ impl Deployer {
         let is_owned = match disk::exists(&marker) {
             Ok(is_owned) => is_owned,
             Err(error) => {
-                self.report(&[Problem::of_file("inventory", error)], &inventory, api);
+                self.report(&[Problem::of_file("inventory", error)], &inventory, api)
+                    .await;
                 return Ok(None);
             }
         };
@@ -375,7 +381,7 @@ impl Deployer {
         }
     }
 
-    fn report(&mut self, problems: &[Problem], inventory: &Inventory, api: &Reconciler) {
+    async fn report(&mut self, problems: &[Problem], inventory: &Inventory, api: &Reconciler) {
         self.failures = if problems.is_empty() {
             0
         } else {
@@ -404,6 +410,7 @@ impl Deployer {
                 .raise_about(inventory.reference(), "ApplyManifestFailed", line.clone());
         }
         self.warnings.finish(api);
+        self.publish(lines.join("\n"), api).await;
         if lines == errors(&self.settings.server_dir) {
             return;
         }
@@ -416,6 +423,18 @@ impl Deployer {
         {
             tracing::warn!(%error, "cannot record the manifest errors");
         }
+    }
+
+    async fn publish(&mut self, text: String, api: &Reconciler) {
+        if self.published.as_ref() == Some(&text) {
+            return;
+        }
+        let result = published::publish(&api.client, &self.settings.server_name, &text).await;
+        if let Err(error) = &result {
+            tracing::warn!(%error, "cannot list the manifest errors as a problem; retrying");
+            api.again_after(PUBLISH_RETRY);
+        }
+        self.published = result.is_ok().then_some(text);
     }
 }
 

@@ -49,7 +49,7 @@ pub const CLUSTER_RULES: &[&str] = &[
 ];
 /// The same in the namespace `kube-system`.
 pub const KUBE_SYSTEM_RULES: &[&str] = &[
-    "get - configmaps sampan-backup,sampan-certificates,sampan-http-checks,sampan-ingress,sampan-lost-writes",
+    "get - configmaps sampan-backup,sampan-certificates,sampan-http-checks,sampan-ingress,sampan-lost-writes,sampan-manifest-errors",
 ];
 /// The same in the namespace `kube-node-lease`.
 pub const NODE_LEASE_RULES: &[&str] = &["get,list coordination.k8s.io leases"];

@@ -29,6 +29,7 @@ mod logs;
 mod lost_digest;
 mod lost_writes;
 mod maintenance;
+mod manifests;
 mod mounts;
 mod namespace;
 pub(crate) mod node;

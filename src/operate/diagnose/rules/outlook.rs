@@ -13,8 +13,8 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{
-    backup, certificates, cluster, host_data, is_listable, kubectl, lost_writes, mounts, node,
-    units,
+    backup, certificates, cluster, host_data, is_listable, kubectl, lost_writes, manifests, mounts,
+    node, units,
 };
 use crate::backup::{is_opted_out, job_status, status_of};
 use crate::json::Json;
@@ -51,7 +51,8 @@ pub(super) fn forecasts(
     };
     if namespace.is_empty() {
         outlook.servers();
-        for finding in lost_writes::findings(reader) {
+        let recorded = [lost_writes::findings(reader), manifests::findings(reader)];
+        for finding in recorded.into_iter().flatten() {
             outlook.add(None, finding);
         }
         outlook.node_checks();

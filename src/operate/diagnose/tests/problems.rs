@@ -575,6 +575,10 @@ async fn what_is_about_to_go_wrong_is_a_warning_and_leaves_the_layer() {
             World::healthy().system_map("sampan-lost-writes", json!({"a-7": "Writes are lost"})),
             Some(("lost-writes/a-7", "Writes are lost")),
         ),
+        (
+            World::healthy().system_map("sampan-manifest-errors", json!({"pi": "a.yaml:3: no"})),
+            Some(("manifests/pi", "cannot apply its manifest a.yaml:3")),
+        ),
         (backups(DAY, "0 3 * * *"), None),
         (
             backups(2 * DAY, "0 3 * * *"),

@@ -80,6 +80,14 @@ fn manifests_are_applied_and_pruned_with_care() {
     eventually("status names the line", || {
         containing("manifests: broken.yaml:4: ", Ok(status()))
     });
+    let why = || {
+        let mut why = Command::new(env!("CARGO_BIN_EXE_sampan"));
+        why.args(["why", "--kubeconfig"]).arg(server.kubeconfig());
+        String::from_utf8(output(&mut why).stdout).unwrap()
+    };
+    eventually("why lists the file", || {
+        containing("cannot apply its manifest broken.yaml:4", Ok(why()))
+    });
     let inventory = run(&mut server.kubectl("get configmap manifests-a -n kube-system -o json"));
     assert!(
         inventory.contains("pruned.yaml") && !inventory.contains("true"),
@@ -94,6 +102,7 @@ fn manifests_are_applied_and_pruned_with_care() {
     ] {
         shows(server, "get events -n kube-system", event);
     }
+    assert!(!why().contains("broken.yaml"));
     is_gone(server, "boats -n harbour");
     run(&mut server.kubectl("get crd/boats.boats.test namespace/harbour"));
     let left = run(&mut server.kubectl("get configmaps -o jsonpath={.items[*].metadata.name}"));

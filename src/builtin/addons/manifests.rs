@@ -87,6 +87,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
         absent_since: HashMap::new(),
         failures: 0,
         published: None,
+        foreign: BTreeSet::new(),
         settings,
     };
     api.run("manifests", &mut deployer).await;
@@ -105,6 +106,8 @@ struct Deployer {
     failures: u32,
     /// The errors as the cluster has them. `None` if that is unknown.
     published: Option<String>,
+    /// The files that an event has named as no manifests.
+    foreign: BTreeSet<String>,
 }
 
 impl Reconcile for Deployer {
@@ -124,11 +127,13 @@ impl Reconcile for Deployer {
         let Scan {
             mut documents,
             skipped,
+            foreign,
             mut problems,
         } = self
             .watches
             .scan(directory, self.settings.k3s_dir.clone())
             .await;
+        self.note_foreign(foreign, &inventory, &mut problems);
         documents.sort_by_key(|document| {
             ![CRD, NAMESPACE].contains(&(document.group(), document.kind()))
         });
@@ -179,6 +184,27 @@ impl Deployer {
             drop(std::fs::write(marker, ""));
         }
         Ok(Some(inventory))
+    }
+
+    /// A file that is no manifest is left out. One that was a manifest has been damaged, and its objects stay.
+    fn note_foreign(
+        &mut self,
+        files: BTreeSet<String>,
+        inventory: &Inventory,
+        problems: &mut Vec<Problem>,
+    ) {
+        for file in &files {
+            if inventory.entries.values().any(|entry| entry.file == *file) {
+                problems.push(Problem::of_file(file, "it is no longer a manifest"));
+            }
+        }
+        for file in files.difference(&self.foreign).take(MAX_REPORTED) {
+            let message = format!("{file} is left out: it is no Kubernetes manifest");
+            tracing::info!("{message}");
+            let recorder = &self.warnings.recorder;
+            recorder.record(inventory.reference(), false, "NotAManifest", message);
+        }
+        self.foreign = files;
     }
 
     /// Returns the objects that the files have, applied or not.

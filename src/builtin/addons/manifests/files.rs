@@ -31,6 +31,8 @@ pub(super) struct Scan {
     pub(super) documents: Vec<Document>,
     /// Files with a `.skip` file beside them.
     pub(super) skipped: BTreeSet<String>,
+    /// Files that parse, and are plainly no manifests.
+    pub(super) foreign: BTreeSet<String>,
     pub(super) problems: Vec<Problem>,
 }
 
@@ -267,7 +269,8 @@ impl Walker {
             }
         };
         match parsed {
-            Ok(documents) => {
+            Ok(None) => self.scan.foreign.extend([name.to_owned()]),
+            Ok(Some(documents)) => {
                 self.budget = budget;
                 self.scan.documents.extend(documents);
             }

@@ -128,13 +128,13 @@ impl Document {
     }
 }
 
-/// All objects of the file, or its first error.
+/// All objects of the file, or its first error. `None` if the file is no manifest.
 pub(super) fn parse(
     file: &str,
     bytes: Vec<u8>,
     modified: Option<SystemTime>,
     budget: &mut Budget,
-) -> Result<Vec<Document>, Problem> {
+) -> Result<Option<Vec<Document>>, Problem> {
     let refuse = |message: String| Problem::of_file(file, message);
     let text = sampan_yaml::decode_yaml(bytes).map_err(refuse)?;
     // Counting is much faster than parsing.
@@ -142,10 +142,14 @@ pub(super) fn parse(
         return Err(refuse(too_large(Budget::FULL.objects, "objects")));
     }
     let mut documents = Vec::new();
+    let is_single = sampan_yaml::documents(&text).nth(1).is_none();
     for (line, part) in sampan_yaml::documents(&text) {
         let mut object =
             value(part).map_err(|(offset, message)| refuse(message).at(line + offset))?;
         budget.take_value(&object).map_err(refuse)?;
+        if is_single && is_of_another_tool(&object) {
+            return Ok(None);
+        }
         let is_list = object["kind"]
             .as_str()
             .is_some_and(|kind| kind.ends_with("List"));
@@ -173,7 +177,23 @@ pub(super) fn parse(
             documents.push(document);
         }
     }
-    Ok(documents)
+    Ok(Some(documents))
+}
+
+/// Whether it is plainly no manifest, as `renovate.json` or a chart's values are. What has any field of an object may be a
+/// mistyped one.
+fn is_of_another_tool(document: &Value) -> bool {
+    let Some(fields) = document.as_object() else {
+        return false;
+    };
+    let has = |name: &str| fields.keys().any(|key| key.eq_ignore_ascii_case(name));
+    let is_kustomization = document["apiVersion"]
+        .as_str()
+        .is_some_and(|version| version.starts_with("kustomize.config.k8s.io/"));
+    is_kustomization
+        || !["apiVersion", "kind", "metadata", "spec", "items"]
+            .into_iter()
+            .any(has)
 }
 
 /// Whether the text begins like JSON, and has more keys and values than a document may. Parsed, they would take 50 times

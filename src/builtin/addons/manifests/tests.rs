@@ -7,7 +7,7 @@ use super::parse::{Budget, Document, Problem};
 use crate::testing::Scratch;
 
 fn parse(bytes: &[u8]) -> Result<Vec<Document>, Problem> {
-    super::parse::parse("f", bytes.to_vec(), None, &mut { Budget::FULL })
+    super::parse::parse("f", bytes.to_vec(), None, &mut { Budget::FULL }).map(Option::unwrap)
 }
 
 const TWO: &str = "# first\n---\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata:\n  text: |\n    ---\n    x\n--- # second\n\n{\n\t\"apiVersion\": \"v1\", \"kind\": \"List\", \"items\": [{\"apiVersion\": \"apps/v1\", \"kind\": \"Deployment\", \"metadata\": {\"name\": \"b\"}}]}\n---\n";
@@ -26,6 +26,27 @@ fn files_read_the_same_however_they_were_saved() {
             [(3, "", "v1", "a"), (12, "apps", "v1", "b")]
         );
         assert_eq!(documents[0].object["data"]["text"], "---\nx\n");
+    }
+}
+
+#[test]
+fn only_a_file_without_any_field_of_an_object_is_no_manifest() {
+    let read = |text: &str| super::parse::parse("f", text.into(), None, &mut { Budget::FULL });
+    for text in [
+        "{\"extends\": [\"config:recommended\"]}",
+        "---\nimage: {tag: 1}\n",
+        "apiVersion: kustomize.config.k8s.io/v1beta1\nkind: Kustomization\n",
+    ] {
+        assert!(matches!(read(text), Ok(None)), "{text}");
+    }
+    for text in [
+        "Kind: Pod",
+        "spec: {}",
+        "{\"extends\":",
+        "apiVers",
+        "a: 1\n---\nkind: Pod",
+    ] {
+        assert!(read(text).is_err(), "{text}");
     }
 }
 

@@ -94,8 +94,10 @@ fn manifests_are_applied_and_pruned_with_care() {
         "pruning has begun: {inventory}"
     );
 
+    fs::write(directory.join("renovate.json"), r#"{"extends": []}"#).unwrap();
     fs::remove_file(directory.join("broken.yaml")).unwrap();
     for event in [
+        "renovate.json is left out",
         "default/pruned is no longer in pruned.yaml and was deleted",
         "Namespace harbour is no longer",
         "another server's manifests have it",

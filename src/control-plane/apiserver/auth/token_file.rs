@@ -26,7 +26,8 @@ impl StaticTokens {
     /// Reads a token file.
     pub fn parse(text: &str) -> Result<Self, TokenFileError> {
         let mut tokens = Self::default();
-        for (index, row) in text.lines().enumerate() {
+        let text = text.replace("\r\n", "\n");
+        for (index, row) in text.split(['\n', '\r']).enumerate() {
             let line = index + 1;
             let row = row.trim();
             if row.is_empty() || row.starts_with('#') {
@@ -95,6 +96,16 @@ fn split_csv(line: &str) -> Option<Vec<String>> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn every_kind_of_line_end_ends_a_user() {
+        for end in ["\n", "\r\n", "\r"] {
+            let tokens = StaticTokens::parse(&format!("a,ann,1{end}b,bob,2{end}")).unwrap();
+            assert_eq!(tokens.find("b").unwrap().uid, "2");
+            let error = StaticTokens::parse(&format!("a,ann,1{end}b")).unwrap_err();
+            assert_eq!(error, TokenFileError::Columns { line: 2 });
+        }
+    }
 
     #[test]
     fn files_are_read() {

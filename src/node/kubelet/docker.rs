@@ -98,7 +98,7 @@ impl Error {
 }
 
 /// Whether the Pod is a Compose service's. What follows from this needs no new Pod in a deployed project.
-fn is_compose(pod: &Pod) -> bool {
+pub(crate) fn is_compose(pod: &Pod) -> bool {
     let labels = pod.metadata.labels.as_ref();
     labels.is_some_and(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
 }

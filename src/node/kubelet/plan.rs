@@ -6,6 +6,7 @@
 //! `kuberuntime` and the state machine of `pod_workers`.
 
 mod containers;
+mod renewal;
 mod resize;
 pub mod restart_all;
 mod stop;
@@ -298,7 +299,11 @@ fn plan_running(observed: &Observed<'_>, plan: &mut Plan) {
                 plan.waits_for_network = true;
                 return;
             }
-            purge_init_containers(observed, plan);
+            let renewed_for = renewal::trigger(observed);
+            if renewed_for.is_some_and(|name| !may_start(observed, name, plan)) {
+                return;
+            }
+            purge_init_containers(observed, renewed_for, plan);
             plan.actions.push(Action::CreateSandbox {
                 attempt: need.attempt,
                 replaces: need.replaces.clone(),
@@ -354,11 +359,12 @@ fn stop_everything(observed: &Observed<'_>, gets_new_sandbox: bool, plan: &mut P
     anything || !observed.busy.stopping_sandboxes.is_empty()
 }
 
-/// A new sandbox starts from the first init container, so earlier runs must not count.
-fn purge_init_containers(observed: &Observed<'_>, plan: &mut Plan) {
+/// A new sandbox starts from the first init container, so earlier runs must not count. Those of `spared` count its crashes.
+fn purge_init_containers(observed: &Observed<'_>, spared: Option<&str>, plan: &mut Plan) {
     let names: HashSet<&str> = pod::init_containers(observed.pod)
         .iter()
         .map(|c| c.name.as_str())
+        .filter(|name| Some(*name) != spared)
         .collect();
     for instance in &observed.runtime.instances {
         let is_wanted = names.contains(instance.name.as_str());

@@ -1,6 +1,6 @@
 //! Decides which containers to start or stop, given the runtime state.
 
-use super::{Action, Observed, ProbeState, Resize, resize_of, stop};
+use super::{Action, Observed, ProbeState, Resize, renewal, resize_of, stop};
 use crate::pod;
 use crate::state::{ContainerRun, RunState, Sandbox};
 use jiff::Timestamp;
@@ -42,7 +42,8 @@ pub fn sandbox_need(observed: &Observed<'_>) -> Option<SandboxNeed> {
         && runtime.ready_sandboxes().count() == 1
         && newest.host_network == host_network
         && (host_network || !newest.ips.is_empty())
-        && !is_stuck_on_crun(observed, newest);
+        && !is_stuck_on_crun(observed, newest)
+        && renewal::trigger(observed).is_none();
     (!usable).then_some(SandboxNeed {
         attempt: newest.attempt + 1,
         replaces: Some(newest.id.clone()),

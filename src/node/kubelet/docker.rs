@@ -12,6 +12,7 @@ mod identity;
 pub(crate) mod image_root;
 pub mod interruption;
 pub mod limits;
+pub mod own_names;
 pub mod stop_signal;
 pub mod volume_options;
 

@@ -1,5 +1,6 @@
 //! Host name and /etc/hosts of a pod.
 
+use crate::docker::own_names;
 use crate::pod;
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
 
@@ -55,10 +56,12 @@ pub fn managed(ips: &[String], hostname: &str, domain: Option<&str>, pod: &Pod) 
     text.push_str("::1\tlocalhost ip6-localhost ip6-loopback\n");
     text.push_str("fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\n");
     text.push_str("fe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n");
+    let names =
+        Vec::from_iter([hostname].into_iter().chain(own_names::of(pod, hostname))).join("\t");
     for ip in ips {
         match domain {
-            Some(domain) => text.push_str(&format!("{ip}\t{hostname}.{domain}\t{hostname}\n")),
-            None => text.push_str(&format!("{ip}\t{hostname}\n")),
+            Some(domain) => text.push_str(&format!("{ip}\t{hostname}.{domain}\t{names}\n")),
+            None => text.push_str(&format!("{ip}\t{names}\n")),
         }
     }
     push_aliases(&mut text, pod);
@@ -113,6 +116,19 @@ mod tests {
     fn long_names_are_cut_without_a_trailing_dash() {
         let name = format!("{}-{}", "a".repeat(62), "b".repeat(10));
         assert_eq!(truncated(&name), "a".repeat(62));
+    }
+
+    #[test]
+    fn a_compose_service_finds_itself_by_its_short_and_its_own_names() {
+        let mut pod = pod_of(json!({"containers": []}));
+        let hosts = |pod: &Pod| managed(&["10.0.0.1".into()], "mq.lan", None, pod);
+        assert!(hosts(&pod).ends_with("10.0.0.1\tmq.lan\n"));
+
+        pod.metadata.labels =
+            Some([(sampan_types::keys::COMPOSE_PROJECT.into(), "app".into())].into());
+        pod.metadata.annotations =
+            Some([(own_names::OWN_NAMES.into(), "mq.lan,queue".into())].into());
+        assert!(hosts(&pod).ends_with("10.0.0.1\tmq.lan\tmq\tqueue\n"));
     }
 
     #[test]

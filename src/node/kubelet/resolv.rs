@@ -74,7 +74,16 @@ pub fn for_pod(pod: &Pod, names: &ClusterDnsConfig, host: Resolv) -> (Resolv, Ve
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let is_cluster = policy == "ClusterFirstWithHostNet"
         || (policy == "ClusterFirst" && !pod::is_host_network(pod));
+    let mut own_searches = spec
+        .dns_config
+        .iter()
+        .flat_map(|config| config.searches.iter().flatten());
     let mut result = match policy {
+        // Docker's `dns` replaces only the servers.
+        "None" if crate::docker::is_compose(pod) && own_searches.next().is_none() => Resolv {
+            searches: host.searches,
+            ..Resolv::default()
+        },
         "None" => Resolv::default(),
         _ if is_cluster && !names.cluster_dns.is_empty() => cluster(pod, names, host),
         _ if pod::is_host_network(pod) => host,
@@ -246,6 +255,20 @@ mod tests {
             let mut pod = pod_of(json!({"containers": [], "dnsConfig": config}));
             pod.metadata.annotations = Some([(keys::DOCKER_NETWORKS.into(), "a".into())].into());
             assert_eq!(for_pod(&pod, &names, parse("")).0.options, [expected]);
+        }
+    }
+
+    #[test]
+    fn a_compose_service_with_its_own_servers_keeps_the_nodes_search_domains() {
+        for (own, expected) in [(json!([]), "lan"), (json!(["own"]), "own")] {
+            let config = json!({"nameservers": ["192.0.2.1"], "searches": own});
+            let mut pod =
+                pod_of(json!({"containers": [], "dnsPolicy": "None", "dnsConfig": config}));
+            pod.metadata.labels = Some([(keys::COMPOSE_PROJECT.into(), "app".into())].into());
+            let host = parse("nameserver 192.0.2.9\nsearch lan\n");
+            let found = for_pod(&pod, &ClusterDnsConfig::default(), host).0;
+            assert_eq!(found.servers, ["192.0.2.1"]);
+            assert_eq!(found.searches, [expected]);
         }
     }
 

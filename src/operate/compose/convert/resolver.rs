@@ -5,6 +5,7 @@ mod fixed;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use sampan_kubelet::docker::own_names::OWN_NAMES;
 use sampan_network::docker::DOCKER_DNS;
 use sampan_types::keys;
 use serde_json::{Value, json};
@@ -51,6 +52,11 @@ pub(super) fn join_networks(draft: &mut Draft) -> Option<Value> {
         if !list.is_empty() {
             owner.require_current_node(&["dns"]);
             draft.annotate(DOCKER_DNS, list);
+        }
+    } else if !nameservers(owner).is_empty() {
+        let names = names_of(owner).into_iter();
+        for name in names.filter(|name| sampan_dns::is_valid_alias(name)) {
+            draft.annotate(OWN_NAMES, name);
         }
     }
 

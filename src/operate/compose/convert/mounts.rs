@@ -8,11 +8,13 @@ use sampan_kubelet::docker::volume_options::VolumeOption;
 
 use super::binds::Bind;
 use super::context::{Context, NamedService};
+use super::groups::network_owner;
 use super::{names, traefik, volumes};
 use crate::model::{Device, FileMount, FileSource, Mount, MountKind};
 use crate::plan::{ClaimSource, FileContent};
 
 const DEFAULT_FILE_MODE: u32 = 0o444;
+const DEFAULT_SHM_BYTES: i64 = 64 << 20;
 
 /// What is mounted.
 #[derive(Clone)]
@@ -120,7 +122,7 @@ impl<'a> ContainerMount<'a> {
 pub(super) fn of(service: NamedService<'_>) -> Vec<ContainerMount<'_>> {
     let project = service.context.project;
     let mut mounts = Vec::new();
-    if let Some(size @ 1..) = service.shm_size {
+    if let Some(size) = own_shm_size(service) {
         mounts.push(ContainerMount::new(
             (service, "shm_size", 0),
             Source::Memory { size: Some(size) },
@@ -171,6 +173,23 @@ pub(super) fn of(service: NamedService<'_>) -> Vec<ContainerMount<'_>> {
     )
     .into_values()
     .collect()
+}
+
+/// Returns the size of a `/dev/shm` that is not the Pod's. Services that share only a network must not see each other's, or find their last run's.
+fn own_shm_size(service: NamedService) -> Option<i64> {
+    if let Some(size @ 1..) = service.shm_size {
+        return Some(size);
+    }
+    let owner = network_owner(service).name;
+    let all = service.context.services();
+    let members = Vec::from_iter(all.filter(|other| network_owner(*other).name == owner));
+    let has_private_ipc = |member: &NamedService| {
+        matches!(
+            member.ipc.as_deref(),
+            None | Some("" | "private" | "shareable")
+        )
+    };
+    (members.len() > 1 && members.iter().all(has_private_ipc)).then_some(DEFAULT_SHM_BYTES)
 }
 
 /// What the mounts of a service count towards the project's limits.

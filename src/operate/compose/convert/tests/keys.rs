@@ -95,6 +95,7 @@ fn dns_applies_beside_the_names_of_other_services() {
 
     let alone = Case::web("dns: 192.0.2.1");
     assert_eq!(annotation(&alone, "dns"), "");
+    assert_eq!(annotation(&alone, "own-names"), "app-web-1 web");
     assert_eq!(template(&alone.plan(), "web")["spec"]["dnsPolicy"], "None");
 }
 
@@ -127,4 +128,18 @@ fn an_older_node_is_named_only_for_a_key_that_it_would_ignore() {
     };
     on_older_node("pids_limit: 9").assert_refused("services.web.pids_limit: upgrade pi1");
     on_older_node("tmpfs: [/run]").plan();
+}
+
+#[test]
+fn services_that_share_only_a_network_have_a_dev_shm_each() {
+    let sizes = |keys: &str| {
+        let text = format!("services:\n  vpn: {{image: a}}\n  web: {{image: a, {keys}}}");
+        let pod = template(&Case::new(&text).plan(), "vpn");
+        let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+        let sizes = volumes.filter_map(|volume| volume["emptyDir"]["sizeLimit"].as_str());
+        Vec::from_iter(sizes).join(" ")
+    };
+    assert_eq!(sizes("network_mode: 'service:vpn'"), "64Mi 64Mi");
+    assert_eq!(sizes("network_mode: 'service:vpn', ipc: 'service:vpn'"), "");
+    assert_eq!(sizes("depends_on: [vpn]"), "");
 }

@@ -37,7 +37,7 @@ const SERVICE_ONLY: &[&str] = &[
 /// A command, one of its flags, and the flags that then have no effect.
 #[rustfmt::skip]
 const OVERRIDDEN: &[(&str, &str, &[&str])] = &[
-    ("backup setup", "off", &["keep-daily", "keep-weekly", "keep-monthly", "keep-deleted", "max-pause", "before-updates", "password-file", "cacert"]),
+    ("backup setup", "off", &["keep-daily", "keep-weekly", "keep-monthly", "keep-deleted", "max-pause", "before-updates", "images", "password-file", "cacert"]),
     ("compose ps", "quiet", &["format", "services", "no-trunc"]),
     ("compose ps", "services", &["format"]),
     ("node reboot", "cancel", &["if-needed", "timeout"]),

@@ -18,10 +18,12 @@ use sampan_volumes::{claim_name, local_storage};
 use sampan_volumes_backup_commands::{
     self as data, Admin, Console as _, RestoredVolume, Selection,
 };
+use sampan_volumes_backup_core::images::ImageCoverage;
 use sampan_volumes_backup_core::snapshot::CLUSTER;
 use sampan_volumes_backup_core::task::Extent;
 use sampan_volumes_backup_node::relative_path;
 use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::images::cluster::await_upload;
 use sampan_volumes_backup_repository::restic::Restic;
 use sampan_volumes_replicated as replicated;
 use serde_json::{Value, json};
@@ -484,12 +486,15 @@ impl Invocation<'_> {
             self.terminal.note("uploading the cluster's backup");
             sampan_volumes_backup_repository::branch::await_branch(self.settings).await?;
             let capture = crate::backup::capture(self.settings).await?;
-            errors.extend(
-                crate::backup::repository::upload(self.settings, capture)
-                    .await
-                    .err()
-                    .map(|error| format!("{error:#}")),
-            );
+            let uploaded = async {
+                crate::backup::repository::upload(self.settings, capture).await?;
+                let announce = || {
+                    self.terminal
+                        .note("uploading the built and imported images")
+                };
+                await_upload(&self.client, announce).await
+            };
+            errors.extend(uploaded.await.err().map(|error| format!("{error:#}")));
         }
         let line = |one: &sampan_volumes_backup_core::task::Captured| {
             let snapshot = &one.snapshot;
@@ -688,12 +693,15 @@ pub(crate) async fn status(
     let cluster = data::Cluster::new(client, settings.clone(), dialog);
     let mut lines = report::status_lines(&config, &cluster.volumes().await?, is_brief);
     if config.policy().is_some() {
-        let uncovered = cluster.uncovered().await?;
+        let mut uncovered = cluster.uncovered().await?;
+        let images = cluster.missing_images().await?;
+        uncovered.extend(images.into_iter().map(|(_, image)| image));
         lines.extend(
             uncovered
                 .iter()
                 .map(|one| format!("backup: {}", one.description)),
         );
+        lines.extend(archive_line(settings));
     }
     let unclaimed = cluster.unclaimed().await?.len();
     if unclaimed > 0 {
@@ -705,11 +713,32 @@ pub(crate) async fn status(
     Ok(lines)
 }
 
+/// The cluster has no record of the images that a node reads from its own archives, so no backup can have them.
+fn archive_line(settings: &Settings) -> Option<String> {
+    let directory = settings.agent_dir().join("images");
+    let archives = match sampan_util::disk::list(&directory) {
+        Ok(archives) => archives?,
+        Err(error) => return Some(format!("backup: {error}")),
+    };
+    (!archives.is_empty()).then(|| {
+        format!(
+            "backup: no backup has the image archives in {}; keep a copy, or use `{}`",
+            directory.display(),
+            command!("sampan image import FILE")
+        )
+    })
+}
+
 pub(crate) async fn warn_of_uncovered(
     admin: &Admin,
     namespace: Option<&str>,
 ) -> anyhow::Result<()> {
-    for one in admin.cluster.uncovered().await? {
+    let mut uncovered = admin.cluster.uncovered().await?;
+    let images = admin.cluster.missing_images().await?.into_iter();
+    // The others are about to be uploaded, or left out on purpose.
+    let waiting = images.filter(|(coverage, _)| *coverage == ImageCoverage::AwaitsOwner);
+    uncovered.extend(waiting.map(|(_, image)| image));
+    for one in uncovered {
         if namespace.is_none_or(|namespace| namespace == one.namespace) {
             print::warn(format_args!("sampan: warning: {}", one.description));
         }

@@ -1,5 +1,8 @@
 //! Gives the backups to a repository what they need of this installation.
 
+mod blob;
+
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,6 +14,7 @@ use sampan_api::UserInfo;
 use sampan_backup::{Capture, Sources, flush};
 use sampan_cluster::token::stored_password;
 use sampan_config::Settings;
+use sampan_images::kubelets::Kubelets;
 use sampan_store::Store;
 use sampan_util::task;
 use sampan_volumes_backup_controller::{Server, coordinator};
@@ -36,6 +40,8 @@ pub fn install_restic(data_dir: &Path) -> anyhow::Result<()> {
 pub(crate) struct ThisServer {
     pub(crate) settings: Arc<Settings>,
     pub(crate) store: Arc<dyn Store>,
+    pub(crate) node_name: Option<String>,
+    pub(crate) kubelets: Kubelets,
 }
 
 impl Server for ThisServer {
@@ -62,6 +68,15 @@ impl Server for ThisServer {
 
     fn install_restic(&self) -> anyhow::Result<()> {
         install_restic(&self.settings.data_dir)
+    }
+
+    fn node_name(&self) -> Option<&str> {
+        self.node_name.as_deref()
+    }
+
+    fn open_blob(&self, node: &str, digest: &str) -> Box<dyn Read> {
+        let kubelets = self.kubelets.clone();
+        Box::new(blob::BlobReader::open(kubelets, node.into(), digest.into()))
     }
 }
 

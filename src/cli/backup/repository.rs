@@ -38,6 +38,7 @@ const CACERT: &str = "cacert";
 const MAX_PAUSE: &str = "max-pause";
 const KEEP_DELETED: &str = "keep-deleted";
 const BEFORE_UPDATES: &str = "before-updates";
+const IMAGES: &str = "images";
 const QUICK: &str = "quick";
 const OFF: &str = "off";
 const KEEP: [(&str, &str); 3] = [
@@ -94,6 +95,7 @@ pub(super) fn subcommands() -> [Command; 3] {
         .args(keep)
         .arg(Arg::new(KEEP_DELETED).long(KEEP_DELETED).value_name("DAYS").value_parser(days).help("Days to retain the snapshots of a deleted volume [default: 180]"))
         .arg(Arg::new(BEFORE_UPDATES).long(BEFORE_UPDATES).value_name("BOOL").value_parser(clap::builder::BoolishValueParser::new()).hide_possible_values(true).help("Take a snapshot of an app's volumes before it starts with a new image, for `sampan undo` [default: true for a new repository]"))
+        .arg(Arg::new(IMAGES).long(IMAGES).value_name("BOOL").value_parser(clap::builder::BoolishValueParser::new()).hide_possible_values(true).help("Back up the built and imported images that workloads use [default: true for a first setup]"))
         .arg(Arg::new(OFF).long(OFF).action(ArgAction::SetTrue).conflicts_with(REPOSITORY).help("Stop backing up, and leave the repository as it is"));
     [
         setup,
@@ -285,7 +287,15 @@ _ => error,
     if matches.contains_id(MAX_PAUSE) {
         Config::confirm_max_pause(&client).await?;
     }
+    let images = matches.get_one::<bool>(IMAGES);
+    if let Some(are_included) = images {
+        Config::choose_images(&client, *are_included).await?;
+    }
     setup::activate(&client, &prepared, policy).await?;
+    // A restore goes by the choice in the cluster's backup.
+    if images.is_some() {
+        Config::request_backup(&client).await?;
+    }
     announce(&restic, settings);
     if let Some(address) = config.last_offsite().filter(|_| config.offsite().is_none()) {
         resume_offsite(&client, settings, address).await;

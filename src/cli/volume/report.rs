@@ -245,6 +245,9 @@ pub(crate) fn status_lines(
         }));
         return lines;
     };
+    if let Some(error) = config.image_failure() {
+        lines.push(format!("backup: FAILED: {}", Untrusted::from_node(&error)));
+    }
     if let Err(lost) = policy.clone().known() {
         lines.push(format!("backup: FAILED: {lost}"));
     }

@@ -54,8 +54,10 @@ pub(super) const CONTROLLER: Component = Component {
                 "list apps deployments,replicasets,statefulsets,daemonsets,controllerrevisions",
                 "list batch jobs,cronjobs",
                 "get,patch - namespaces kube-system",
-                // For the node of a Compose project.
-                "get - namespaces",
+                // For the node and the images of a Compose project.
+                "get,list - namespaces",
+                // A restore records which server has their blobs now.
+                "list,patch images.sampan.io importedimages",
                 EVENTS,
             ],
         },
@@ -118,6 +120,8 @@ async fn start_controller(context: Context<ServerHost>) -> anyhow::Result<Option
         let server = crate::backups::ThisServer {
             settings: Arc::clone(&settings),
             store: host.plane.datastore.store(),
+            node_name: host.node_name.clone(),
+            kubelets: host.plane.images.kubelets.clone(),
         };
         let metrics = Arc::clone(&metrics);
         async move {

@@ -18,6 +18,7 @@ const ENTRIES: &[&str] = &[
     "backup-cache",
     "backup-damage",
     "backup-failure",
+    "backup-images",
     "backup-locks",
     "backup-upload",
     "backups",

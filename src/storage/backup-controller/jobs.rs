@@ -25,10 +25,10 @@ const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// Prune and check lock the repository, so the first ones wait until the first backups are likely done.
 const FIRST_MAINTENANCE: SignedDuration = SignedDuration::from_hours(3);
 const COPY_INTERVAL: SignedDuration = SignedDuration::from_mins(10);
-const UNRECORDED_RETRY: Duration = Duration::from_secs(30);
+pub(super) const UNRECORDED_RETRY: Duration = Duration::from_secs(30);
 /// How long a check waits once it has given way, because more commands tend to follow.
 const CHECK_PAUSE: Duration = Duration::from_hours(1);
-const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_hours(1);
 
 pub(super) struct Jobs {
     server: Arc<dyn Server>,
@@ -219,10 +219,16 @@ impl Jobs {
             _ if job.is_offsite() && config.offsite().is_none() => return None,
             ClusterJob::Offsite if status.last_attempt.is_none() => return Some(now),
             ClusterJob::Offsite => {
+                let has_images = !config.image_status().stored.is_empty();
                 let statuses = volumes
                     .iter()
                     .map(Volume::status)
-                    .chain([config.status(ClusterJob::Backup)]);
+                    .chain([config.status(ClusterJob::Backup)])
+                    .chain(
+                        [config.image_status().status]
+                            .into_iter()
+                            .filter(|_| has_images),
+                    );
                 let newest = statuses.filter_map(|status| status.last_attempt).max();
                 Frequency::Every(if newest > config.copied_until() {
                     COPY_INTERVAL

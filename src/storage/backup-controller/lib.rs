@@ -7,6 +7,7 @@ mod behind;
 pub mod coordinator;
 mod file_access;
 mod file_backups;
+mod images;
 mod jobs;
 pub mod metrics;
 mod project_files;
@@ -17,6 +18,7 @@ mod tests;
 mod timeouts;
 
 use std::collections::{BTreeSet, HashMap};
+use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +41,7 @@ use sampan_volumes_backup_core::schedule::{Calendar, Frequency, Uploads};
 use sampan_volumes_backup_core::{Volume, annotate, task};
 use sampan_volumes_backup_repository::cluster::{ClusterBackup, Recovery};
 use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::images::cluster::adopt;
 use sampan_volumes_backup_repository::{NAMESPACE, branch, setup};
 use serde_json::json;
 use tokio::time::Instant;
@@ -62,6 +65,10 @@ pub trait Server: Send + Sync {
     fn capture(&self) -> BoxFuture<'_, anyhow::Result<ClusterBackup>>;
     /// Installs restic if it is missing and this machine's packages are ours to change. Blocking.
     fn install_restic(&self) -> anyhow::Result<()>;
+    /// `None` with `--disable-agent`.
+    fn node_name(&self) -> Option<&str>;
+    /// A blob of an image on a node. Reading it blocks.
+    fn open_blob(&self, node: &str, digest: &str) -> Box<dyn Read>;
 }
 
 /// Keeps the files of projects from the namesakes of deleted nodes. Returns at shutdown.
@@ -84,6 +91,7 @@ pub async fn run(
             zone: sampan_util::clock::local_zone(),
         }),
         jobs: [false, true].map(|is_offsite| jobs::Jobs::new(Arc::clone(&server), is_offsite)),
+        images: images::ImageUploader::new(Arc::clone(&server)),
         files: project_files::FilePlanner::default(),
         started: Instant::now(),
         warnings: Warnings::new(Recorder::new(api.client.clone(), "volume-backup", "")),
@@ -99,6 +107,7 @@ struct Controller {
     planner: Planner,
     files: project_files::FilePlanner,
     jobs: [jobs::Jobs; 2],
+    images: images::ImageUploader,
     /// When this server became the leader.
     started: Instant,
     warnings: Warnings,
@@ -165,6 +174,7 @@ impl Controller {
         begun.map_err(ReconcileError::of_restore)?;
         // Before the ConfigMap is read, so that it shows what a finished job has written.
         self.jobs.iter_mut().for_each(jobs::Jobs::collect);
+        self.images.collect();
         let own = ListParams::fields(format!("metadata.name={NAME}"));
         let configs = api
             .follow_with::<ConfigMap>(Some(NAMESPACE), own, |_| true)
@@ -175,6 +185,7 @@ impl Controller {
             .unwrap_or_default();
         let Some(policy) = config.policy() else {
             self.metrics.clear();
+            self.images.reconcile(api, &config, &self.planner.calendar);
             for jobs in &mut self.jobs {
                 jobs.reconcile(api, &config, &self.planner.calendar, &[], Uploads::Finished);
             }
@@ -243,7 +254,8 @@ impl Controller {
             );
             seen.frequencies.insert(volume.name.clone(), frequency);
         }
-        for message in jobs::failures(&config).chain(file_backups::failures(&config)) {
+        let failures = jobs::failures(&config).chain(config.image_failure());
+        for message in failures.chain(file_backups::failures(&config)) {
             self.warnings.raise(&config.0, "BackupFailed", message);
         }
         for message in config.expiry_warnings() {
@@ -265,6 +277,7 @@ impl Controller {
         let followed = self.execute(api, plans).await;
         branched?;
 
+        uploads = uploads.max(self.images.reconcile(api, &config, &self.planner.calendar));
         let claimed = Vec::from_iter(seen.claimed().cloned());
         for jobs in &mut self.jobs {
             if jobs::has_waiting_command(&seen.nodes) {
@@ -362,6 +375,9 @@ impl Controller {
             .await?;
         }
         project_files::begin(client, at).await?;
+        if let Some(node) = self.server.node_name() {
+            adopt(client, node, &self.server.settings().agent_dir()).await?;
+        }
         let policy = Config::load(client).await?.settings();
         setup::activate(client, &access, policy).await?;
         // The recovery clears each volume's last success, so its backup would count as overdue since the first setup.

@@ -31,6 +31,12 @@ impl Server for Unused {
     fn install_restic(&self) -> anyhow::Result<()> {
         unreachable!()
     }
+    fn node_name(&self) -> Option<&str> {
+        None
+    }
+    fn open_blob(&self, _: &str, _: &str) -> Box<dyn Read> {
+        unreachable!()
+    }
 }
 
 async fn create<K: Resource>(client: &Client, object: Value) -> K {

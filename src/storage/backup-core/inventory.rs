@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::Volume;
 use crate::file_snapshot::FileCoverage;
+use crate::images::{self, ImageCoverage, ImageFacts};
 use crate::plan::apps::AppContents;
 use crate::project_files::{ProjectFiles, is_below};
 use crate::schedule::Frequency;
@@ -99,6 +100,7 @@ pub struct InventoryFacts<'a> {
     pub files: Option<&'a ProjectFiles>,
     /// What that node has last found of them.
     pub coverage: Option<&'a FileCoverage>,
+    pub images: &'a ImageFacts,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -106,6 +108,8 @@ pub struct Inventory {
     /// By their names.
     pub claims: BTreeMap<String, ClaimCoverage>,
     pub paths: BTreeMap<PathBuf, HostPath>,
+    /// The built and imported ones, by their names.
+    pub images: BTreeMap<String, ImageCoverage>,
 }
 
 impl Access {
@@ -184,9 +188,11 @@ fn left_out(namespace: &Value) -> impl Iterator<Item = &Path> {
 impl Inventory {
     pub fn of(facts: &InventoryFacts<'_>) -> Self {
         let names = facts.app.claims.keys();
+        let used = images::used(&facts.images.imports, facts.workloads, facts.namespace);
         let mut inventory = Self {
             claims: BTreeMap::from_iter(names.map(|name| (name.clone(), facts.claim(name)))),
             paths: BTreeMap::new(),
+            images: facts.images.coverage_by_name(&used),
         };
 
         let read = facts.files.into_iter().flat_map(ProjectFiles::requested);

@@ -10,6 +10,7 @@ pub mod coverage;
 pub mod file_key;
 pub mod file_snapshot;
 pub mod foreign;
+pub mod images;
 pub mod inventory;
 pub mod lineage;
 pub mod listing;

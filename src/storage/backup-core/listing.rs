@@ -16,6 +16,8 @@ pub struct Listing {
     pub before_updates: Vec<Snapshot>,
     /// The snapshots of the projects' own files, in their order.
     pub project_files: Vec<Snapshot>,
+    /// The snapshots of built and imported images.
+    pub images: Vec<Snapshot>,
     pub unreadable: UnreadableSnapshots,
 }
 
@@ -25,6 +27,7 @@ impl Listing {
         let mut listing = Self {
             before_updates: Snapshot::before_updates(stored, &mut unreadable),
             project_files: Snapshot::of_project_files(stored, &mut unreadable),
+            images: Snapshot::of_images(stored, &mut unreadable),
             snapshots: Snapshot::of_restic(stored, &mut unreadable),
             unreadable,
         };

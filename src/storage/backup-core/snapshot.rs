@@ -71,6 +71,9 @@ pub struct Snapshot {
     /// On a cluster's backup: the cluster has volumes of which version 0.2 took snapshots.
     #[serde(skip)]
     pub has_older_volumes: bool,
+    /// On a cluster's backup: the IDs of the [`crate::images`] that it needs.
+    #[serde(skip)]
+    pub images: Vec<String>,
     /// The ID of its run's receipt.
     #[serde(skip)]
     pub receipt: Option<String>,

@@ -18,11 +18,15 @@ pub const OURS: &str = "sampan";
 const BEFORE_UPDATE: &str = "sampan-before-update";
 /// Replaces [`OURS`] on a snapshot of a project's own files, which no version may take for a volume's.
 const PROJECT_FILES: &str = "sampan-project-files";
+/// Replaces [`OURS`] on a snapshot of an image, for the same reason.
+const IMAGE: &str = "sampan-image";
 /// A snapshot of another format is unreadable, and versions up to 0.6 refuse its whole repository. Unknown tags are ignored.
 const FORMAT: &str = "1";
 /// Numbers the tags within the format. Those of schema 2 hold an [`Order`]; version 0.3 and older wrote no such number.
 const SCHEMA: &str = "2";
 const OLDER_VOLUMES_TAG: &str = "has-older-volumes";
+/// Its value is the IDs of [`Snapshot::images`], with slashes between.
+const IMAGES_TAG: &str = "images";
 const TRACKED_TAG: &str = "tracked";
 const FILE_TAG: &str = "single-file";
 const LOGS_TAG: &str = "sqlite-logs";
@@ -107,6 +111,8 @@ impl Snapshot {
             BEFORE_UPDATE
         } else if self.is_of_project_files() {
             PROJECT_FILES
+        } else if self.is_of_image() {
+            IMAGE
         } else {
             OURS
         };
@@ -131,6 +137,9 @@ impl Snapshot {
         optional.extend(self.has_logs.then(|| LOGS_TAG.to_owned()));
         optional.extend(self.is_torn.then(|| TORN_TAG.to_owned()));
         optional.extend(self.has_older_volumes.then(|| OLDER_VOLUMES_TAG.to_owned()));
+        if !self.images.is_empty() {
+            optional.push(tag::encode(IMAGES_TAG, self.images.join("/")));
+        }
         let required = [
             owner.to_owned(),
             consistency.to_owned(),
@@ -171,6 +180,14 @@ impl Snapshot {
         history::sort(&mut all);
         dating::mark(&mut all, Timestamp::now());
         all
+    }
+
+    /// Those of images. Their order means nothing.
+    pub(crate) fn of_images(
+        stored: &[ResticSnapshot],
+        unreadable: &mut UnreadableSnapshots,
+    ) -> Vec<Self> {
+        Self::with_tag(stored, IMAGE, unreadable)
     }
 
     /// Those from before updates, in the order of their uploads.
@@ -243,6 +260,7 @@ impl Snapshot {
                 behind: text("behind"),
                 order: Order::of_tags(text),
                 has_older_volumes: tags.has(OLDER_VOLUMES_TAG),
+                images: Vec::from_iter(text(IMAGES_TAG).split_terminator('/').map(str::to_owned)),
                 receipt,
                 is_disowned: tags.has(Consistency::Incomplete.name()),
                 uploaded: stored.time.unwrap_or(time),

@@ -65,13 +65,15 @@ pub async fn upload(client: &Client, restic: Restic, capture: ClusterBackup) -> 
     }
     let password = owner_password(client).await?;
     let volumes = Volume::list(client).await?;
-    blocking(move || store(&restic, capture, &volumes, &password)).await
+    let images = crate::images::cluster::needed(client).await?;
+    blocking(move || store(&restic, capture, &volumes, images, &password)).await
 }
 
 fn store(
     restic: &Restic,
     capture: ClusterBackup,
     volumes: &[Volume],
+    images: Vec<String>,
     owner_password: &str,
 ) -> anyhow::Result<()> {
     let directory = restic.data_dir.join("backup-upload");
@@ -100,6 +102,7 @@ fn store(
         has_older_volumes: all
             .iter()
             .any(|snapshot| snapshot.cluster.is_empty() && is_of_own_volume(snapshot)),
+        images,
         ..Snapshot::default()
     }
     .arguments();

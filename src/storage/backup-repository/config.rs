@@ -9,6 +9,7 @@ use sampan_volumes_backup_core::schedule::pause::MaxPause;
 use serde_json::json;
 
 use crate::NAMESPACE;
+use crate::images::cluster::CHOICE;
 use crate::offsite::{APPEND_ONLY, LAST_ADDRESS};
 
 /// The policy as it was when backups were turned off. The next setup starts from it.
@@ -87,6 +88,7 @@ impl Config {
         change[LAST_POLICY] = json!(settings).to_string().into();
         change[LAST_ADDRESS] = json!(self.last_offsite());
         change[HAS_SET_PAUSE] = json!(self.value(HAS_SET_PAUSE));
+        change[CHOICE] = json!(self.value(CHOICE));
         change[APPEND_ONLY] = json!(self.value(APPEND_ONLY));
         change
     }

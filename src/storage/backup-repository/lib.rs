@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod config;
 pub mod control;
 mod disk_watch;
+pub mod images;
 pub mod listing;
 pub mod lock;
 pub mod maintenance;

@@ -8,10 +8,10 @@ use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, ListParams};
 use sampan_message::command;
 use sampan_types::backup::{ClusterJob, DELETED, Policy};
-use sampan_volumes_backup_core::Volume;
 use sampan_volumes_backup_core::plan::retention;
 use sampan_volumes_backup_core::plan::unreadable::UnreadableSnapshots;
 use sampan_volumes_backup_core::snapshot::Snapshot;
+use sampan_volumes_backup_core::{Volume, images};
 use serde_json::json;
 
 use crate::config::{CHECKED_PART, Config, DAMAGE};
@@ -34,6 +34,7 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
     let mut before_updates = std::mem::take(&mut listing.before_updates);
     before_updates.retain(|snapshot| !listing.unreadable.may_need(snapshot));
     let files = std::mem::take(&mut listing.project_files);
+    let expired_images = images::expired(&listing, &restic.repository.cluster);
     let copies = restic.copies(listing);
     retention::check_listing(&copies, &recorded, has_backup).context("nothing was pruned")?;
 
@@ -63,6 +64,7 @@ pub async fn prune(client: &Client, restic: Restic) -> anyhow::Result<()> {
     let projects = project_files::count_deleted(client, &config, &files, cluster, &policy).await?;
     blocking(move || {
         expire_updates(&restic, before_updates)?;
+        crate::images::forget(&restic, &expired_images)?;
         project_files::expire(&restic, &files, &copies.unreadable, &policy, &projects)?;
         expire(
             &restic,

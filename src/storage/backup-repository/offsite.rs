@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Secret;
 use sampan_client::{Client, DeleteOptions, optional};
 use sampan_message::command;
 use sampan_types::backup::{ClusterJob, Policy, Status};
+use sampan_volumes_backup_core::images;
 use sampan_volumes_backup_core::plan::retention;
 use sampan_volumes_backup_core::snapshot::{CLUSTER, Snapshot};
 use serde_json::json;
@@ -228,6 +229,15 @@ fn worth_copying(all: &[Snapshot], cluster: &str, expired: &BTreeSet<&str>) -> V
     visible.filter(is_wanted).cloned().collect()
 }
 
+/// The snapshots of the images that the cluster's backups among `wanted` need, also those that an ancestor has uploaded.
+fn images_to_copy(all: &[Snapshot], wanted: &[Snapshot], cluster: &str) -> Vec<Snapshot> {
+    let needed = images::needed_by(wanted);
+    let is_needed = |snapshot: &&Snapshot| {
+        !snapshot.is_foreign(cluster) && needed.contains(snapshot.run.as_str())
+    };
+    all.iter().filter(is_needed).cloned().collect()
+}
+
 /// Those of `wanted` that have no complete copy. A copy has an ID of its own.
 fn missing<'a>(wanted: &'a [Snapshot], copies: &[Snapshot]) -> Vec<&'a Snapshot> {
     let copied = BTreeSet::from_iter(
@@ -275,7 +285,7 @@ pub async fn copy(client: &Client, first: Restic, policy: Policy) -> anyhow::Res
         // An unreadable copy is made again.
         let list_copies = || {
             let copies = second.list()?;
-            anyhow::Ok([copies.snapshots, copies.project_files].concat())
+            anyhow::Ok([copies.snapshots, copies.project_files, copies.images].concat())
         };
         let copies = list_copies()?;
         anyhow::ensure!(
@@ -294,6 +304,7 @@ pub async fn copy(client: &Client, first: Restic, policy: Policy) -> anyhow::Res
             let expired = retention::plan(kind, &policy, cluster, &BTreeSet::new(), &now).snapshots;
             wanted.extend(worth_copying(kind, cluster, &expired));
         }
+        wanted.extend(images_to_copy(&listing.images, &wanted, cluster));
         let mut seen = BTreeSet::new();
         let ids = missing(&wanted, &copies)
             .into_iter()
@@ -355,11 +366,13 @@ pub async fn maintain(client: &Client, first: Restic) -> anyhow::Result<()> {
         let policy = policy.known()?;
         let listing = second.list_verified()?;
         listing.unreadable.check_origins()?;
+        let expired_images = images::expired(&listing, &second.repository.cluster);
         let all = listing.snapshots;
         // If that is wrong, a prune deletes all data.
         if all.is_empty() {
             return Ok(());
         }
+        crate::images::forget(&second, &expired_images)?;
         let (files, projects) = (&listing.project_files, config.deleted_projects());
         crate::project_files::expire(&second, files, &listing.unreadable, &policy, &projects)?;
         maintenance::expire(

@@ -8,9 +8,11 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 use sampan_client::{Client, DeleteOptions, optional};
 use sampan_types::backup::{ClusterJob, NAME, POLICY, Policy, SET_UP};
+use sampan_volumes_backup_core::images::ImageChoice;
 use serde_json::{Value, json};
 
 use crate::config::{Config, DAMAGE, LAST_POLICY};
+use crate::images::cluster as images;
 use crate::restic::{Call, Error, Restic, memory_file};
 use crate::{NAMESPACE, PASSWORD_SECRET, Repository, sha256};
 
@@ -106,14 +108,18 @@ pub async fn activate(
     write_secret(client, NAME, prepared.repository.to_data()).await?;
     policy.repository = prepared.repository.address.clone();
     let mut data = json!({LAST_POLICY: null, ClusterJob::Setup.name(): null});
-    if Config::load(client)
-        .await?
+    let config = Config::load(client).await?;
+    if config.image_choice() == ImageChoice::Included {
+        data[images::CHOICE] = "true".into();
+    }
+    if config
         .policy()
         .is_none_or(|before| before.repository != policy.repository)
     {
         // What another repository holds says nothing about this one.
         sampan_volumes_backup_core::forget_statuses(client).await?;
         data[DAMAGE] = Value::Null;
+        data[images::STATUS] = Value::Null;
         policy.before_updates.get_or_insert(true);
         data[SET_UP] = json!(Timestamp::now());
         for job in ClusterJob::ALL {

@@ -167,6 +167,8 @@ impl Session {
         if options.one_off.is_none() {
             saved = self.save_files(project, &plan, &survey, own_files).await;
         }
+        self.record_image_names(&survey.record, project, options.one_off.is_some())
+            .await?;
         self.record_versions(&survey.record, project, &facts.images)
             .await?;
         self.provide_file_key(&plan, &survey).await?;

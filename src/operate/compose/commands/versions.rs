@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use sampan_api::json::Json as _;
 use sampan_types::keys;
+use sampan_volumes_backup_core::images::COMPOSE_IMAGE_NAMES;
 use serde_json::Value;
 
 use super::Session;
@@ -16,6 +17,32 @@ use crate::plan::ImageFacts;
 const IMAGES: &str = keys::COMPOSE_IMAGES;
 
 impl Session {
+    /// Records which images backups cover while the project is down. An import has no version that would name it.
+    pub(super) async fn record_image_names(
+        &self,
+        record: &Value,
+        project: &Project,
+        is_one_off: bool,
+    ) -> Result<()> {
+        let earlier = record.annotation(COMPOSE_IMAGE_NAMES);
+        let mut names = crate::convert::images(project);
+        // The images of inactive profiles are unknown, and `run` may be about another file.
+        if is_one_off || !project.disabled.is_empty() {
+            names.extend(earlier.unwrap_or_default().lines().map(str::to_owned));
+        }
+        let text = Vec::from_iter(names).join("\n");
+        if earlier == Some(&text) {
+            return Ok(());
+        }
+        self.annotate(
+            "Namespace",
+            &self.namespace,
+            COMPOSE_IMAGE_NAMES,
+            Some(&text),
+        )
+        .await
+    }
+
     /// Writes nothing if the record has these versions.
     pub(super) async fn record_versions(
         &self,

@@ -6,11 +6,13 @@ use sampan_types::app::AppKind;
 use sampan_types::keys;
 use sampan_volumes_backup_core::coverage::UncoveredData;
 use sampan_volumes_backup_core::file_snapshot::FileCoverage;
+use sampan_volumes_backup_core::images::ImageCoverage;
 use sampan_volumes_backup_core::inventory::{Access, Inventory, InventoryFacts};
 use sampan_volumes_backup_core::plan::apps;
 use sampan_volumes_backup_core::project_files::{ProjectFiles, RecordError, RecordLocation};
 use sampan_volumes_backup_core::update::workload;
 use sampan_volumes_backup_repository::config::Config;
+use sampan_volumes_backup_repository::images::cluster as images;
 use serde_json::Value;
 
 use crate::{AppContents, Cluster, ClusterError};
@@ -45,7 +47,28 @@ impl Cluster {
             volumes: &self.volumes().await?,
             files: files.as_ref(),
             coverage: coverage.as_ref(),
+            images: &images::facts(&self.client).await?,
         }))
+    }
+
+    /// The built and imported images that backups lack, each with a namespace that uses it.
+    pub async fn missing_images(
+        &self,
+    ) -> Result<Vec<(ImageCoverage, UncoveredData)>, ClusterError> {
+        let facts = images::facts(&self.client).await?;
+        let mut missing = Vec::new();
+        for (namespace, used) in images::used(&self.client, &facts).await? {
+            for (name, coverage) in facts.coverage_by_name(&used) {
+                if let Some(description) = coverage.describe(&name) {
+                    let data = UncoveredData {
+                        namespace: namespace.clone(),
+                        description: format!("in namespace {namespace}, {description}"),
+                    };
+                    missing.push((coverage, data));
+                }
+            }
+        }
+        Ok(missing)
     }
 
     /// A damaged record covers nothing.

@@ -78,9 +78,14 @@ pub async fn back_up_app(
     app: &AppContents,
 ) -> anyhow::Result<(Vec<Captured>, Vec<String>)> {
     cluster.restic().await?;
+    let inventory = cluster.inventory(app, None).await?;
+    for (name, coverage) in &inventory.images {
+        if let Some(line) = coverage.describe(name) {
+            dialog.note(&line);
+        }
+    }
     let volumes = Vec::from_iter(
-        targets(cluster, dialog, app, &[])
-            .await?
+        targets_of(dialog, app, inventory, &[])
             .into_iter()
             .filter_map(|(_, volume)| volume),
     );

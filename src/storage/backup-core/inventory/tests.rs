@@ -5,6 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::plan::apps;
 
+const IMAGE: &str = "docker.io/library/wiki:1";
 const MOUNTS: [(&str, bool); 7] = [
     ("/srv/wiki/conf", true),
     ("/srv/wiki/films", true),
@@ -22,7 +23,8 @@ fn metadata(name: &str) -> Value {
 fn workload() -> Value {
     let volumes = MOUNTS.map(|(path, _)| json!({"name": path, "hostPath": {"path": path}}));
     let mounts = MOUNTS.map(|(path, read_only)| json!({"name": path, "readOnly": read_only}));
-    let spec = json!({"volumes": volumes, "containers": [{"volumeMounts": mounts}]});
+    let spec =
+        json!({"volumes": volumes, "containers": [{"image": "wiki:1", "volumeMounts": mounts}]});
     json!({"kind": "StatefulSet", "metadata": metadata("web"), "spec": {"template": {"spec": spec}}})
 }
 
@@ -30,8 +32,20 @@ fn namespace() -> Value {
     json!({"metadata": {"name": "wiki", "annotations": {
         keys::COMPOSE_DIRECTORY: "/srv/wiki",
         keys::COMPOSE_LEFT_OUT: "/srv/wiki/photos",
+        images::COMPOSE_IMAGE_NAMES: "wiki:1",
         COMPOSE_HOST_PATHS: record_lines("web", &workload()).join("\n"),
     }}})
+}
+
+fn images() -> ImageFacts {
+    let blob = json!({"digest": "sha256:1", "size": 1});
+    let manifest = json!({"descriptor": blob, "config": blob, "layers": [], "diffIds": []});
+    let versions = json!({"arm64": {"node": "pi", "manifest": manifest}});
+    let import = json!({"image": IMAGE, "architectures": versions});
+    ImageFacts {
+        imports: vec![serde_json::from_value(import).unwrap()],
+        ..ImageFacts::default()
+    }
 }
 
 fn take(
@@ -55,6 +69,7 @@ fn take(
         volumes: &[],
         files: Some(&files),
         coverage,
+        images: &images(),
     });
     (app, inventory)
 }
@@ -69,6 +84,7 @@ fn a_project_has_the_same_inventory_up_and_down() {
     let (running, up) = take(&[workload()], &namespace(), None);
     let (stopped, down) = take(&[], &namespace(), None);
     assert_eq!(up, down);
+    assert_eq!(down.images[IMAGE], ImageCoverage::Pending);
     assert_eq!(running.host_paths, stopped.host_paths);
     assert_eq!(
         gaps(&down),

@@ -18,6 +18,7 @@ use super::apps::AppContents;
 use super::users::ClusterObjects;
 use crate::Volume;
 use crate::file_snapshot::FileCoverage;
+use crate::images::ImageFacts;
 use crate::inventory::{Access, ClaimCoverage, HostPath, Inventory, InventoryFacts, PathCoverage};
 use crate::project_files::ProjectFiles;
 use crate::schedule::Frequency;
@@ -139,6 +140,8 @@ pub fn plan(facts: &MoveFacts) -> Result<AppMove, BTreeSet<Refusal>> {
         volumes: facts.volumes,
         files: facts.files,
         coverage: facts.coverage,
+        // Every node gets them from a server.
+        images: &ImageFacts::default(),
     }));
     planner.compare_architectures();
     planner.check_destination_directories();

@@ -11,7 +11,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use ring::hmac;
 use sampan_pki::certificate::hex;
 
-const CHUNK_BYTES: u64 = 4 << 20;
+pub(crate) const CHUNK_BYTES: u64 = 4 << 20;
 /// More than a chunk with its authentication tag.
 const MAX_STORED_BYTES: u64 = CHUNK_BYTES + 64;
 const ID_BYTES: usize = 32;
@@ -90,7 +90,7 @@ impl ChunkCipher {
 }
 
 /// Reads a file of a download. Every node can write a snapshot, and so plant a link, a pipe or a huge file.
-pub(super) fn read_plain_file(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn read_plain_file(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let metadata = sampan_util::disk::entry(path)?;
     if !metadata.is_some_and(|found| found.is_file() && found.len() <= max_bytes) {
         return Err(damaged());

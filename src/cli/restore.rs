@@ -1,5 +1,6 @@
 //! `sampan restore`: brings a server back from a backup.
 
+pub(crate) mod images;
 mod living;
 mod losses;
 mod namespace;
@@ -19,7 +20,7 @@ use sampan_message::command;
 use sampan_pki::rotation::RestoredKeys;
 use sampan_uninstall::DEFAULT_DATA_DIR;
 use sampan_util::disk;
-use sampan_volumes_backup_core::snapshot::CLUSTER;
+use sampan_volumes_backup_core::snapshot::{CLUSTER, Snapshot};
 use sampan_volumes_backup_repository::cluster::{self, Download, Recovery};
 use sampan_volumes_backup_repository::control::Control;
 use sampan_volumes_backup_repository::restic::Restic;
@@ -31,6 +32,7 @@ use crate::backup::{
 use crate::options::local_command;
 use crate::volume::{AT, at_argument};
 use crate::{confirm, connection, print};
+use images::{ImageRestore, MissingImages};
 use trial::Trial;
 
 const FROM: &str = "from";
@@ -95,7 +97,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
         is_trial: matches.get_flag(TRIAL),
         asks: !matches.get_flag(YES) && confirm::is_interactive(),
     };
-    restore(&settings, &request)?;
+    let missing = restore(&settings, &request)?;
     if let Some(Remote {
         claims: claims @ 1..,
         at,
@@ -112,7 +114,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             command!("sampan volume move --all-from OLD-NODE --to NODE")
         ));
     }
-    Ok(())
+    missing.check()
 }
 
 /// The cluster's backup, fetched from a repository.
@@ -123,6 +125,8 @@ struct Remote {
     at: Option<Timestamp>,
     recovery: Recovery,
     claims: usize,
+    /// The snapshots of images.
+    images: Vec<Snapshot>,
     /// The latest time of the cluster's snapshots.
     last_write: Option<Timestamp>,
 }
@@ -141,7 +145,9 @@ impl Remote {
         let at = matches.get_one(AT).copied();
         let mut restic = Restic::new(repository, settings, Control::default());
         restic.has_cache = false;
-        let all = restic.list()?.candidates(at.is_some(), repository::warn)?;
+        let mut listing = restic.list()?;
+        let images = std::mem::take(&mut listing.images);
+        let all = listing.candidates(at.is_some(), repository::warn)?;
         let branch = matches.get_one::<String>(repository::BRANCH);
         let all = cluster::of_one_lineage(all, at, branch.map(String::as_str))?;
         let download = cluster::download(&restic, &all, at, &scratch_parent())?;
@@ -161,6 +167,7 @@ impl Remote {
             restic,
             at,
             claims,
+            images,
         })
     }
 }
@@ -184,7 +191,7 @@ pub(crate) fn at_reset(settings: &Settings, file: &Path) -> anyhow::Result<()> {
         is_trial: false,
         asks: false,
     };
-    restore(settings, &request)
+    restore(settings, &request)?.check()
 }
 
 struct Request<'a> {
@@ -201,7 +208,7 @@ struct Request<'a> {
     asks: bool,
 }
 
-fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
+fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<MissingImages> {
     let (file, passphrase) = (request.file, request.passphrase.as_deref());
     let refused = || format!("nothing was changed: cannot restore {}", file.display());
     let manifest = sampan_backup::verify_checksums(file, passphrase).with_context(refused)?;
@@ -252,6 +259,9 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     trial::leave(&data_dir)?;
     let revision = restore.verified.revision;
     let stale = stale::StaleCheck::stage(&restore, request);
+    let images = request
+        .remote
+        .map(|remote| ImageRestore::stage(&restore, remote));
     let restored = restore.apply(with_config)?;
     print::say(format_args!(
         "restored {} at revision {revision}",
@@ -261,6 +271,8 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
     if let Some(stale) = stale {
         stale.run(settings, &data_dir);
     }
+
+    let missing = images.map(|images| images.run(settings, &data_dir, request.is_trial));
 
     let mut tried = Ok(());
     match trial {
@@ -287,7 +299,7 @@ fn restore(settings: &Settings, request: &Request<'_>) -> anyhow::Result<()> {
             command!("sampan install")
         ));
     }
-    tried
+    tried.map(|()| missing.unwrap_or_default())
 }
 
 /// Decides what the restored server does about its volumes.

@@ -6,10 +6,14 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use clap::{Arg, ArgMatches, Command};
 use sampan_config::Settings;
+use sampan_data_dir::Scratch;
+use sampan_message::Untrusted;
 use sampan_volumes_backup_commands::{Admin, Console as _};
 use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::snapshot::{self, CLUSTER};
 use sampan_volumes_backup_repository::control::Control;
+use sampan_volumes_backup_repository::images::saved::SavedImages;
+use sampan_volumes_backup_repository::images::{ImageError, ImageSnapshots};
 use sampan_volumes_backup_repository::restic::Restic;
 use sampan_volumes_backup_repository::{Repository, cluster, owner_password};
 
@@ -20,6 +24,7 @@ use super::{Action, describe, scratch_parent};
 use crate::connection::SERVER_OPTIONS;
 use crate::options::local_command;
 use crate::print;
+use crate::restore::images::left_out;
 use crate::volume::console::Terminal;
 use crate::volume::{AT, at_argument, warn_of_uncovered};
 
@@ -58,6 +63,7 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
 
     let at = matches.get_one(AT).copied();
     let listing = restic.list()?;
+    let images = ImageSnapshots::new(&restic, &restic.repository.password, listing.images.clone());
     let unreadable = listing.warning();
     let mut all = listing.snapshots;
     if volumes.is_some() {
@@ -84,14 +90,15 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
         }
     };
     let parent = scratch_parent();
+    let mut saved = SavedImages::default();
     report(
         CLUSTER,
         cluster::download(&restic, &all, at, &parent).and_then(|download| {
-            describe(&sampan_backup::rehearse(
-                &download.file,
-                Some(&restic.repository.password),
-                &parent,
-            )?);
+            let (file, password) = (&download.file, Some(restic.repository.password.as_str()));
+            describe(&sampan_backup::rehearse(file, password, &parent)?);
+            saved = SavedImages::read(&|is_wanted| {
+                sampan_backup::objects(file, password, &parent, is_wanted)
+            })?;
             Ok(terminal.describe(&download.snapshot))
         }),
     );
@@ -104,13 +111,22 @@ pub(super) async fn run(matches: &ArgMatches, settings: &Settings) -> anyhow::Re
         );
     }
 
+    for image in &saved.used {
+        let name = format!("image {}", Untrusted::new(&image.name));
+        let scratch = Scratch::create(&parent, "sampan-verify")?;
+        match images.verify(&image.version, &scratch.path) {
+            Err(ImageError::NoSnapshot) if saved.are_left_out => print::say(left_out(image)),
+            verified => report(&name, verified.map(|()| name.clone()).map_err(Into::into)),
+        }
+    }
+
     if let Some(warning) = &unreadable {
         print::say(format_args!("FAILED: {warning}"));
     }
     anyhow::ensure!(
         failures == 0,
         "{failures} of {} backups cannot be restored",
-        volumes.len() + 1
+        volumes.len() + saved.used.len() + 1
     );
     anyhow::ensure!(
         unreadable.is_none(),

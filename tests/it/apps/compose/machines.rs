@@ -13,6 +13,13 @@ pub(super) const PROJECT: &str = "/var/lib/apps/wiki";
 const LIST_FILES: &str =
     "find . -name .sampan-backup -prune -o ! -name large -printf '%p %U:%G %m %l\\n' | sort
     cat compose.yaml .env web.env key motd site/page data/seeded $NAS/photos/*";
+/// Version 0.8 has recorded no choice about images.
+const AS_UPGRADED: &str =
+    r#"sampan kubectl patch configmap sampan-backup -n kube-system -p '{"data":{"images":null}}'"#;
+const IMAGE_WAITS: [&str; 2] = [
+    "in namespace wiki, image sampan.test/web:1 is not backed up",
+    "backup setup --images=true",
+];
 
 #[test]
 fn a_project_comes_back_on_a_new_machine_and_moves_to_another() {
@@ -20,14 +27,18 @@ fn a_project_comes_back_on_a_new_machine_and_moves_to_another() {
     let nas = &Scratch::new("nas");
     write_image(nas.path(), "web", &[], |_| {});
     let first = boot("pi1", &switch, 1, nas);
-    install(&first, nas, "server --token=home");
+    install_bare(&first, nas, "server --token=home");
+    eventually("the image is imported", || {
+        try_run(&first, "sampan image import $NAS/web.tar")
+    });
     create_project(&first, nas);
+    an_upgraded_cluster_backs_up_its_image_once_it_is_included(&first);
 
     let server = &a_wiped_machine_gets_the_project_back(first, &switch, nas);
     a_deleted_file_comes_back_alone_and_with_a_removed_app(server);
 
     let mut agent = boot("pi2", &switch, 2, nas);
-    install(
+    install_bare(
         &agent,
         nas,
         &format!(
@@ -40,6 +51,7 @@ fn a_project_comes_back_on_a_new_machine_and_moves_to_another() {
 
     agent.power_off(Unsynced::Lost);
     the_project_returns_from_a_dead_machine(server);
+    a_project_that_is_down_keeps_its_image(server);
 }
 
 pub(super) fn boot<'lan>(
@@ -57,11 +69,19 @@ pub(super) fn boot<'lan>(
     machine
 }
 
+/// With the image as an archive of that node.
 pub(super) fn install(machine: &PoweredMachine, nas: &Scratch, options: &str) {
-    let (nas, data) = (nas.path().display(), &machine.data_dir);
+    let (archive, data) = (nas.path().join("web.tar"), &machine.data_dir);
     machine.shell(&format!(
-        "install -Dt {data}/agent/images {nas}/web.tar; {nas}/sampan install {options} --data-dir={data}"
+        "install -Dt {data}/agent/images {}",
+        archive.display()
     ));
+    install_bare(machine, nas, options);
+}
+
+fn install_bare(machine: &PoweredMachine, nas: &Scratch, options: &str) {
+    let (nas, data) = (nas.path().display(), &machine.data_dir);
+    machine.shell(&format!("{nas}/sampan install {options} --data-dir={data}"));
 }
 
 /// Runs a script in the project's directory if that exists, with both output streams in one.
@@ -153,13 +173,42 @@ fn create_project(server: &PoweredMachine, nas: &Scratch) {
     );
     run(server, "echo '# after the last up' >>web.env");
     assert_eq!(append(server, "1"), "1 1");
+}
+
+fn an_upgraded_cluster_backs_up_its_image_once_it_is_included(server: &PoweredMachine) {
+    let setup = "echo secret >$NAS/password
+        sampan backup setup $NAS/repository --password-file=$NAS/password --max-pause=5m --images=false";
+    let said = run(server, &format!("{setup}; {AS_UPGRADED}; sampan backup"));
+    assert_has(&said, &["uploaded it"]);
+    assert_has(&run(server, "sampan status || true"), &IMAGE_WAITS);
+    let said = try_run(
+        server,
+        "cp -a $NAS/repository $NAS/early; sampan backup rehearse --from=$NAS/early --password-file=$NAS/password",
+    );
+    assert_has(
+        &said.unwrap_err(),
+        &["FAILED: image sampan.test/web:1: the repository has no snapshot of it"],
+    );
+
     run(
         server,
-        &format!(
-            "echo secret >{0}/password; sampan backup setup {0}/repository --password-file={0}/password --max-pause=5m; sampan backup now",
-            nas.path().display()
-        ),
+        "sampan backup setup --images=true; sampan backup now",
     );
+    assert!(!run(server, "sampan status || true").contains("sampan.test/web"));
+
+    // As if another server had imported it, which is gone now. So it must not be read again.
+    let said = run(
+        server,
+        r#"sampan kubectl get importedimages -o json | sed 's/"node": "pi1"/"node": "gone"/' | sampan kubectl replace -f -
+        sampan backup now; sampan backup prune; sampan backup offsite $NAS/offsite; sampan backup offsite
+        sampan backup rehearse --from=$NAS/offsite --password-file=$NAS/password; sampan backup offsite --off"#,
+    );
+    assert_has(&said, &["ok: image sampan.test/web:1"]);
+}
+
+fn a_project_that_is_down_keeps_its_image(server: &PoweredMachine) {
+    run(server, &format!("sampan compose down -t 0; {AS_UPGRADED}"));
+    assert_has(&run(server, "sampan status || true"), &IMAGE_WAITS);
 }
 
 fn a_wiped_machine_gets_the_project_back<'lan>(
@@ -173,15 +222,23 @@ fn a_wiped_machine_gets_the_project_back<'lan>(
     server.data_dir.clone_from(&lost.data_dir);
     drop(lost);
 
-    let (nas, data) = (nas.path().display(), &server.data_dir);
-    run(
+    let restore = "$NAS/sampan restore --password-file=$NAS/password --no-start";
+    let said = try_run(
         &server,
-        &format!(
-            "test ! -e {PROJECT}
-            {nas}/sampan restore --from={nas}/repository --password-file={nas}/password --no-start
-            install -Dt {data}/agent/images {nas}/web.tar; {nas}/sampan install"
-        ),
+        &format!("{restore} --from=$NAS/early --data-dir=/var/lib/early"),
     );
+    assert_has(
+        &said.unwrap_err(),
+        &[
+            "NOT these images",
+            "sampan.test/web:1, imported on server pi1",
+        ],
+    );
+    let said = run(
+        &server,
+        &format!("test ! -e {PROJECT}; {restore} --from=$NAS/repository; $NAS/sampan install"),
+    );
+    assert_has(&said, &["restored image sampan.test/web:1"]);
     wait_for_page(&server);
     eventually("the service without a volume has read its files", || {
         server.try_shell("curl -sf -m 5 http://localhost:8081/ | grep -x page")

@@ -465,6 +465,7 @@ impl Invocation<'_> {
             services: self.services(),
             wait_timeout: seconds.map(|seconds| Duration::from_secs(seconds.into())),
             force_recreate: self.flag("force-recreate"),
+            stop_timeout_seconds: None,
             remove_orphans: self.flag("remove-orphans"),
             pull: self.text("pull").map(|policy| match policy.as_str() {
                 "always" => PullPolicy::Always,

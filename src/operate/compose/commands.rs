@@ -19,6 +19,7 @@ mod dropped_files;
 mod error;
 mod exec;
 mod facts;
+mod file_copies;
 mod files;
 mod health;
 mod hidden_files;

@@ -94,6 +94,9 @@ impl Session {
 
         if let Some(choice) = options.newer_data {
             Box::pin(self.settle_newer_data(&chosen, choice)).await?;
+            if let Some(project) = project {
+                Box::pin(self.update_file_copies(project, &chosen)).await?;
+            }
         }
 
         let mut plan = Plan::default();
@@ -106,13 +109,6 @@ impl Session {
             } else if options.restarts || is_stopped(object) {
                 changes.insert(title(object), Change::Start);
             }
-            // The controller replaces the Pods, so a lost connection leaves nothing stopped.
-            if options.restarts && object["kind"] != "Job" {
-                let own_grace =
-                    u32::try_from(pod_spec(object).int("terminationGracePeriodSeconds")).ok();
-                self.stop_pods(object, options.timeout_seconds.or(own_grace))
-                    .await?;
-            }
             let own = planned
                 .iter()
                 .find(|workload| workload.name == object.name());
@@ -120,6 +116,9 @@ impl Session {
         }
         let rollout = UpOptions {
             wait_timeout: Some(START_TIMEOUT),
+            // Each Pod is deleted in its turn, and keeps its files. Its controller replaces it, so a lost connection leaves nothing stopped.
+            force_recreate: options.restarts,
+            stop_timeout_seconds: options.timeout_seconds,
             ..UpOptions::default()
         };
         self.roll_out(&plan, &changes, &rollout, None).await

@@ -183,7 +183,12 @@ impl Session {
         self.apply(&workload.object, change).await?;
         if restarts {
             for pod in observation.pods_of(workload) {
-                self.delete(pod, DeleteOptions::default()).await?;
+                let mut deletion = DeleteOptions::default();
+                if let Some(seconds) = options.stop_timeout_seconds {
+                    // With 0 the Pod would vanish while its container still runs.
+                    deletion = deletion.grace_period(seconds.max(1).into());
+                }
+                self.delete(pod, deletion).await?;
             }
         }
         Ok(restarts || change.is_some())

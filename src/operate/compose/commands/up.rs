@@ -35,6 +35,8 @@ pub struct UpOptions {
     pub services: Vec<String>,
     pub wait_timeout: Option<Duration>,
     pub force_recreate: bool,
+    /// Replaces the grace period of the Pods that are restarted.
+    pub stop_timeout_seconds: Option<u32>,
     pub remove_orphans: bool,
     pub pull: Option<PullPolicy>,
     /// `None` unless the images are built first.

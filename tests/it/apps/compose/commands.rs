@@ -155,6 +155,14 @@ fn stop_and_start_apply_no_change(project: &Project) {
     let after = project.containers();
     assert!(after["web"] != before["web"] && after["db"] == before["db"]);
 
+    // A service keeps running until what it depends on is back.
+    let restarted = project.sampan("compose restart");
+    let position = |line: &str| restarted.find(line).unwrap();
+    assert!(
+        position("setup: completed") < position("web: "),
+        "{restarted}"
+    );
+
     project.write("compose.yaml", FILE);
     project.sampan("compose stop db");
     let changes = project.sampan("compose up --no-docker-check --dry-run");

@@ -39,12 +39,57 @@ NEWER = {
         r"upstream Job/\S+ suspended: status.startTime=",
 }
 
+# In the Compose twin, upstream is Docker.
+COMPOSE = {
+    "The default host name is the Pod's name, and not the container's ID":
+        r"upstream (App|Network)/\w+: (env='HOSTNAME|hostname)=[0-9a-f]{12}\b"
+        r"|Sampan (App|Network)/\w+: (env='HOSTNAME|hostname)=(web|db|worker)-(\d|\w+-\w{5})'?$",
+    "A container has the variables of Kubernetes, and those from which the hidden words of its commands are read":
+        r"Sampan App/\w+: env='(KUBERNETES|COMPOSE)_",
+    "A service on the host's network sees the interfaces of its own engine":
+        r"upstream Network/web: interfaces=.*\bdocker0 |Sampan Network/web: interfaces=.*\bsampan0 ",
+    "A service has one interface for all its networks":
+        r"upstream Network/\w+: interfaces=eth0 eth1 lo$|Sampan Network/\w+: interfaces=eth0 lo$",
+    "A tmpfs lacks these flags unless it asks for them, like the container's own files":
+        r"upstream App/\w+: mount=/(cache|run|tmp|dev/shm) no(exec|suid|dev)$",
+    "A tmpfs without a mode has 1777, and not the mode of the image's directory":
+        r"upstream Files/\w+: file=/run drwxr-xr-x 0:0$|Sampan Files/\w+: file=/run drwxrwxrwt 0:0$",
+    "A tmpfs without a size has that of the memory limit, towards which it counts on both sides":
+        r"upstream App/\w+: size=/(cache|run|tmp) tmpfs \d{4,} MiB$"
+        r"|Sampan App/\w+: size=/(cache|run|tmp) tmpfs (64|80|128|144|160) MiB$",
+    "A new volume that gets nothing from the image has mode 0777":
+        r"upstream Files/\w+: file=/(www|srv/files/modules) drwxr-xr-x 0:0$"
+        r"|Sampan Files/\w+: file=/(www|srv/files/modules) drwxrwxrwx 0:0$",
+    "The copy of a secret's or config's file that all may read is root's":
+        r"upstream Files/\w+: file=/(run/secrets/public|conf/config.ini) -rw-r--r-- 1000:1000$"
+        r"|Sampan Files/\w+: file=/(run/secrets/public|conf/config.ini) -r--r--r-- 0:0$",
+    "Every secret and config is read-only, as the specification has it":
+        r"Sampan App/\w+: mount=/(run/secrets/token|conf/inline) ro$",
+    "/etc/hosts is writable for root under `read_only` too":
+        r"upstream App/\w+: mount=/etc/hosts ro$|Sampan App/\w+: mount=/etc/hosts rw$",
+}
+
 # The pattern is for a fact, and holds only for the subjects that the function returns.
 Conditional = dict[str, tuple[str, Callable[[Situation], set[str]]]]
 
 DELIBERATE_IN_PLACES: Conditional = {
     "The mount point of a nested volume is made only when its container starts":
         (r"directory=\S+/(below|in\d+) ", situations.processes_beside_refused_container),
+}
+
+COMPOSE_IN_PLACES: Conditional = {
+    "`domainname` is a part of the host name, and `hostname -s` and `hostname -f` print what they do under Docker":
+        (r"(env='HOSTNAME|hostname)=\w+-host(\.example\.test)?'?$|domainname=", situations.services_with_domain),
+    "The node's search domains follow those of `dns_search`":
+        (r"address=nas( \S+)?$", situations.services_with_search_domain),
+    "A service on an internal network reaches the published port of one that it may reach anyway":
+        (r"page=\S+:PORT0/", situations.services_on_internal_network),
+    "Services that share a network get no `init`, because they would see each other's processes; `up` warns of it":
+        (r"is-pid-1=", situations.sharing_services_with_init),
+    "The alias of a link holds throughout the project":
+        (r"page=http://sql:", situations.linked_services),
+    "A completed service runs again only if it or its mounted files have changed":
+        (r"line=done$", situations.tasks_done_more_often_by_docker),
 }
 
 # Where upstream's outcome depends on timing.
@@ -88,15 +133,17 @@ PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
         (r"", situations.has_restarted_beside_unready_node),
     "A container that exits with 0 when its sandbox is replaced runs again, even behind init containers":
         (r"Pod/|Container/|Process/|Step/|Disk", situations.has_restarted_behind_init_containers),
+    "A Compose service that looks like a server is kept running without `restart: always` too; `up` warns of it":
+        (r"App/web|Log/web|Files/|Network/|Port/|Directory", situations.has_revived_server),
 }
 
 
 def is_kept(line: str, situation: Situation) -> bool:
     line = " ".join(line.split())
     subject, _, fact = line.partition(" ")[2].partition(": ")
-    return (any(re.match(pattern, line) for pattern in (DELIBERATE | NEWER).values())
+    return (any(re.match(pattern, line) for pattern in (DELIBERATE | NEWER | COMPOSE).values())
             or any(re.match(pattern, fact) and subject in subjects(situation)
-                   for pattern, subjects in (DELIBERATE_IN_PLACES | RACES).values()))
+                   for pattern, subjects in (DELIBERATE_IN_PLACES | COMPOSE_IN_PLACES | RACES).values()))
 
 
 def parting(lines: list[str], situation: Situation) -> str | None:

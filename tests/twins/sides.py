@@ -8,29 +8,34 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from machines import NEWNET, Sampan, Upstream, checked, libc, prepare
+from machines import NEWNET, Machine, checked, libc, prepare
 from scenario import Scenario, Trace
 
 BATCH_TIMEOUT_SECONDS = 3000
 
-System = Sampan | Upstream
+
+def count_bare_pods(scenario: Scenario) -> int:
+    return sum((step.verb, step.kind) == ("create", "Pod") for step in scenario)
 
 
 @dataclass(frozen=True)
 class Twin:
     generate: Callable[[int], Scenario]
     # Takes a machine that is powered on, the scenarios, and a factor for the time that counts as quiet.
-    perform: Callable[[System, list[Scenario], float], list[Trace]]
-    upstream: type[System]
-    sampan: type[System]
+    perform: Callable[[Machine, list[Scenario], float], list[Trace]]
+    upstream: type[Machine]
+    sampan: type[Machine]
     batch_size: int
     # Only scenarios with the same key share a machine.
     batch_key: Callable[[Scenario], bool] = lambda _: False
     # How many more times upstream runs a scenario that has differed.
     upstream_repeats: int = 1
+    # What the summary counts.
+    unit: str = "bare Pods"
+    count_units: Callable[[Scenario], int] = count_bare_pods
 
 
-def run_side(twin: Twin, side: type[System], scenarios: list[Scenario], slowness: float, results: Connection) -> None:
+def run_side(twin: Twin, side: type[Machine], scenarios: list[Scenario], slowness: float, results: Connection) -> None:
     signal.alarm(BATCH_TIMEOUT_SECONDS)
     checked(libc.unshare(NEWNET))
     with tempfile.TemporaryDirectory(prefix="twin.") as work:

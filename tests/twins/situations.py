@@ -153,3 +153,47 @@ def has_restarted_behind_init_containers(situation: Situation) -> bool:
 
     completed = find(situation.theirs, rf"Container/{pod}/(\w+): state=terminated Completed 0")
     return bool(completed & find(situation.ours, rf"Container/{pod}/(\w+): state=running"))
+
+
+def services_with(situation: Situation, key: str) -> set[str]:
+    return {step.name for step in situation.steps if step.verb == "set" and key in step.arguments}
+
+
+def in_networks_of(names: set[str], *kinds: str) -> set[str]:
+    """The subjects of these services, and of the one that may share a network with them."""
+    return {f"{kind}/{name}" for name in names | ({"side"} if "web" in names else set()) for kind in kinds}
+
+
+def services_with_domain(situation: Situation) -> set[str]:
+    return in_networks_of(services_with(situation, "domainname"), "App", "Network")
+
+
+def services_with_search_domain(situation: Situation) -> set[str]:
+    return in_networks_of(services_with(situation, "dns_search"), "Network")
+
+
+def services_on_internal_network(situation: Situation) -> set[str]:
+    return {f"Network/{step.name}" for step in situation.steps if set(step.arguments.get("networks", {})) == {"back"}}
+
+
+def sharing_services_with_init(situation: Situation) -> set[str]:
+    is_shared = "side" in services_with(situation, "network_mode")
+    return {f"App/{name}" for name in services_with(situation, "init") if is_shared}
+
+
+def tasks_done_more_often_by_docker(situation: Situation) -> set[str]:
+    fact = "Log/task: line=done"
+    return {"Log/task"} if 0 < situation.ours[fact] < situation.theirs[fact] else set()
+
+
+def linked_services(situation: Situation) -> set[str]:
+    return {"Network/db"} if services_with(situation, "links") else set()
+
+
+def has_revived_server(situation: Situation) -> bool:
+    """Whether only Sampan has started `web` again, and its policy neither asks for that nor forbids it."""
+    settings = [step.arguments for step in situation.steps if step.name == "web"]
+    policies = [keys["restart"] for keys in settings if "restart" in keys]
+    runs = [bool(find(facts, r"(App/web): ")) for facts in (situation.theirs, situation.ours)]
+    return (situation.steps[-1].verb in ("signal", "power-cut") and policies[-1:] in ([None], ["on-failure"])
+            and runs == [False, True])

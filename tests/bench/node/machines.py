@@ -90,6 +90,7 @@ def prepare(work):
     (work / "tokens.csv").write_text("\n".join(users) + "\n")
     (work / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
     resolver = socket.socket(type=socket.SOCK_DGRAM)
+    resolver.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # another may then take one address
     resolver.bind(("", 53))
 
     def resolve():

@@ -6,6 +6,7 @@ use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use sampan_util::text::is_unprintable;
+use sampan_volumes_backup_commands::NoAnswer;
 
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
@@ -64,10 +65,8 @@ fn await_yes_from(
     std::thread::spawn(move || drop(sender.send(read())));
     let Ok(answer) = answers.recv_timeout(timeout) else {
         crate::print::warn("");
-        anyhow::bail!(
-            "nothing was changed, because there was no answer in {} minutes; in a script, add --yes",
-            timeout.as_secs() / 60
-        );
+        let minutes = timeout.as_secs() / 60;
+        return Err(NoAnswer { minutes }.into());
     };
     check_answer(&answer?)
 }
@@ -113,6 +112,7 @@ mod tests {
         let (_keyboard, keys) = std::sync::mpsc::channel::<String>();
         let silence = move || keys.recv().map_err(io::Error::other);
         let error = await_yes_from(Duration::from_millis(10), silence).unwrap_err();
+        assert!(error.is::<NoAnswer>());
         let error = error.to_string();
         assert!(
             error.contains("no answer") && error.contains("--yes"),

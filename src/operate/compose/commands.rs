@@ -58,7 +58,7 @@ use sampan_client::{Client, HttpsTransport};
 use sampan_config::Settings;
 use sampan_diagnose::{LocalNode, Source};
 use sampan_util::text::printable;
-use sampan_volumes_backup_commands::{Admin, AppContents, Console};
+use sampan_volumes_backup_commands::{Admin, AppContents, Console, NoAnswer};
 use sampan_volumes_backup_core::task::Progress;
 
 use self::error::Result;
@@ -158,6 +158,16 @@ impl Session {
         let question = printable(question);
         let answer = tokio::task::spawn_blocking(move || console.confirm(&question)).await?;
         answer.map_err(|error| CommandError::Unconfirmed(error.into()))
+    }
+
+    /// Asks a question after which the command goes on either way. Fails without an answer.
+    async fn agrees(&self, question: &str) -> Result<bool> {
+        let console = Arc::clone(&self.console);
+        let question = printable(question);
+        match tokio::task::spawn_blocking(move || console.confirm(&question)).await? {
+            Err(error) if error.is::<NoAnswer>() => Err(CommandError::Unconfirmed(error.into())),
+            answer => Ok(answer.is_ok()),
+        }
     }
 
     /// Prints what `sampan why` says about an object of the project.

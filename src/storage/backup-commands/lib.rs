@@ -16,7 +16,7 @@ use sampan_volumes_backup_core::task::{Damage, Destination, Progress};
 use serde::Serialize;
 
 pub use parts::cluster::{Cluster, ClusterError};
-pub use parts::dialog::{Console, Dialog};
+pub use parts::dialog::{Console, Dialog, NoAnswer};
 pub use parts::file_backups::{FileBackupError, Occasion, back_up_files};
 pub use parts::hold::{HoldError, Holds};
 pub use parts::operation::Operation;

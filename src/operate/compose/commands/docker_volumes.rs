@@ -118,7 +118,7 @@ impl Session {
         );
         if options.may_ask && !options.dry_run {
             let question = format!("{text}. Copy Docker's volumes again, and set ours aside?");
-            if self.confirm(&question).await.is_ok() {
+            if self.agrees(&question).await? {
                 return Ok(true);
             }
             for (claim, now) in changed {

@@ -220,7 +220,7 @@ impl Session {
                 return Ok(decision);
             }
             Some(DataChoice::Refuse) => None,
-            Some(DataChoice::Ask) => self.ask_for_choice(&list).await,
+            Some(DataChoice::Ask) => self.ask_for_choice(&list).await?,
             Some(choice) => {
                 self.note(&format!("{list}."));
                 Some(choice == DataChoice::BringBack)
@@ -237,13 +237,13 @@ impl Session {
     }
 
     /// Whether to bring the data back. `None` if the owner wants neither.
-    async fn ask_for_choice(&self, list: &str) -> Option<bool> {
+    async fn ask_for_choice(&self, list: &str) -> Result<Option<bool>> {
         let question = format!("{list}.\nRestore that data, and then start?");
-        if self.confirm(&question).await.is_ok() {
-            return Some(true);
+        if self.agrees(&question).await? {
+            return Ok(Some(true));
         }
         let question = "Start afresh without it? It stays where it is.";
-        self.confirm(question).await.ok().map(|()| false)
+        Ok(self.agrees(question).await?.then_some(false))
     }
 
     /// Brings back the deleted volumes, before empty ones could take their place. Returns whether there were any.

@@ -26,7 +26,7 @@ impl Session {
         record: &Value,
         live: &[Value],
         options: &UpOptions,
-    ) {
+    ) -> Result<()> {
         let mut confirmed = recorded(record);
         let served = BTreeSet::from_iter(live.iter().map(identity));
         let (old, new): (Vec<Value>, Vec<Value>) = unconfirmed(plan, &confirmed)
@@ -44,7 +44,7 @@ impl Session {
             }
             let question = format!("{}. Serve them without it?", doubt(plan, &new));
             let asks = !new.is_empty() && options.may_ask && !options.dry_run;
-            if asks && self.confirm(&question).await.is_ok() {
+            if asks && self.agrees(&question).await? {
                 confirmed.extend(new.iter().map(identity));
             } else if let Some(warning) = withhold(plan, &new) {
                 self.warn(&warning);
@@ -55,6 +55,7 @@ impl Session {
             plan.namespace_object["metadata"]["annotations"][keys::COMPOSE_CONFIRMED_ROUTES] =
                 lines.into();
         }
+        Ok(())
     }
 
     /// Why a name of `--host` cannot be served. One that the project serves already only gets a warning.

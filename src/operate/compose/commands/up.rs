@@ -141,7 +141,7 @@ impl Session {
             self.skip_undone(&mut plan, &survey.record, &live);
         }
         self.confirm_routes(&mut plan, &survey.record, &live, options)
-            .await;
+            .await?;
         let mut steps = self.check(project, &plan, &survey, &live, options).await?;
         let data = Box::pin(self.decide_on_newer_data(project, &plan, &survey, options)).await?;
         steps.copies.retain(|copy| !data.undeletes(&copy.claim));

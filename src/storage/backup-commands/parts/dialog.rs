@@ -11,6 +11,15 @@ use sampan_volumes_backup_repository::blocking;
 use crate::AppContents;
 use crate::parts::heartbeat::LastProgress;
 
+/// A question was not answered in time. Unlike a "no", it always ends the command.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "nothing was changed, because there was no answer in {minutes} minutes; in a script, add --yes"
+)]
+pub struct NoAnswer {
+    pub minutes: u64,
+}
+
 /// The user's terminal.
 pub trait Console: Send + Sync {
     fn progress(&self, progress: &Progress);

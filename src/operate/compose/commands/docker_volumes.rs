@@ -9,6 +9,7 @@ use ring::digest::{SHA256, digest};
 use sampan_api::json::Json as _;
 use sampan_message::{Title, command};
 use sampan_types::keys;
+use sampan_volumes_backup_commands::DataChoice;
 use serde_json::Value;
 
 use super::api::{CLAIM, pod_spec};
@@ -77,7 +78,7 @@ impl Session {
         Ok(project)
     }
 
-    /// Asks if a volume of Docker has changed since its claim got its data. Only a user at a terminal can say yes.
+    /// Asks if a volume of Docker has changed since its claim got its data. A script must choose by a flag.
     async fn ask_to_copy_again(
         &self,
         plan: &Plan,
@@ -116,9 +117,15 @@ impl Session {
             "Docker's volume {} has changed since the project moved here",
             names.join(", ")
         );
-        if options.may_ask && !options.dry_run {
+        if !options.dry_run {
+            let is_declined = options.newer_data == DataChoice::StartAfresh;
+            if !is_declined && !options.may_ask {
+                return Err(CommandError::Refused(vec![format!(
+                    "{text}. --copy-again takes Docker's, and sets ours aside; --fresh keeps ours, which lacks those changes"
+                )]));
+            }
             let question = format!("{text}. Copy Docker's volumes again, and set ours aside?");
-            if self.agrees(&question).await? {
+            if !is_declined && self.agrees(&question).await? {
                 return Ok(true);
             }
             for (claim, now) in changed {

@@ -93,7 +93,7 @@ fn three_projects_move_go_back_and_move_again_with_every_row() {
     go_back_to_docker(host);
     add_and_check_rows(host, &mut rows, "returned", "second");
 
-    outdated_copies_are_kept_with_a_warning(host);
+    outdated_copies_are_kept_only_on_request(host);
     move_to_sampan(host, "--yes --copy-again");
     add_and_check_rows(host, &mut rows, "moved-again", "second");
 }
@@ -173,12 +173,13 @@ fn go_back_to_docker(host: &Host) {
     in_each_project(host, &commands.replace("sudo ", ""));
 }
 
-fn outdated_copies_are_kept_with_a_warning(host: &Host) {
+fn outdated_copies_are_kept_only_on_request(host: &Host) {
     for app in APPS {
         let refusal = host.refusal(app, "docker compose stop; sampan compose down --copy-back");
         assert_has(&refusal, &["may have newer data"]);
-        let report = host.run(app, "sampan compose up --yes");
-        assert_has(&report, &["--copy-again"]);
+        let refusal = host.refusal(app, "sampan compose up --yes");
+        assert_has(&refusal, &["--copy-again", "--fresh"]);
+        host.run(app, "sampan compose up --yes --fresh");
         let rows = host.run(
             app,
             "sampan compose exec -T db sql 'select count(*) from notes'",

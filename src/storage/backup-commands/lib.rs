@@ -39,7 +39,7 @@ pub use verbs::protect::{
     Protection, protect, protectable, protection, report_unprotected, withdraw,
 };
 pub use verbs::relocate::relocate;
-pub use verbs::remove::{BACKUP_FAILED, RemovalRequest, remove, shared_by_path};
+pub use verbs::remove::{BACKUP_FAILED, RemovalRequest, lacks_trash_space, remove, shared_by_path};
 pub use verbs::restart::restart_app;
 pub use verbs::restore::sizes::size;
 pub use verbs::restore::{VolumeRestore, restore, restore_to};

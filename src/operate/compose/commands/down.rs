@@ -8,6 +8,8 @@ use sampan_api::json::Json as _;
 use sampan_client::{DeleteOptions, Propagation};
 use sampan_message::{Title, command};
 use sampan_types::keys;
+use sampan_volumes_backup_commands::lacks_trash_space;
+use sampan_volumes_backup_core::Volume;
 use serde_json::Value;
 
 use super::Session;
@@ -113,7 +115,8 @@ impl Session {
         let in_use = Vec::from_iter(staying.iter().copied().chain(&pods).flat_map(named_claims));
         let released = Vec::from_iter(removed.iter().copied().flat_map(named_claims));
 
-        let mut trashed = Vec::new();
+        let mut discarded = Vec::new();
+        let mut going = Vec::new();
         let mut kept = Vec::new();
         for claim in &claims {
             let name = claim.name();
@@ -128,17 +131,25 @@ impl Session {
             let goes = is_unwanted && has_trash && is_disposable(claim, project);
             // A bind mount stays, but owners who reset a project empty that by hand.
             if goes || (is_unwanted && bind_source(claim).is_some()) {
-                self.discard(&[name]).await?;
+                discarded.push(name);
             }
             if goes {
-                self.remove(&[claim], None).await?;
-                trashed.push(name);
+                going.push(claim);
             } else {
                 kept.push(name);
             }
         }
 
+        let mut trashed = Vec::from_iter(going.iter().map(|claim| claim.name()));
+        let lost = self.confirm_lost_volumes(&volumes, &trashed).await?;
+        trashed.retain(|name| !lost.contains(name));
+        self.discard(&discarded).await?;
+        self.remove(&going, None).await?;
+
         let mut lines = Vec::new();
+        if !lost.is_empty() {
+            lines.push(format!("Volumes deleted for good: {}.", Title::list(&lost)));
+        }
         if !trashed.is_empty() {
             let titles = trashed.iter().map(|claim| Title::own(claim));
             let restore = titles.fold(
@@ -155,6 +166,36 @@ impl Session {
             lines.push(format!("Volumes kept: {}.", Title::list(&kept)));
         }
         Ok(lines)
+    }
+
+    /// Returns those of the claims whose volumes the trash would delete at once. Fails unless the owner accepts that.
+    async fn confirm_lost_volumes<'a>(
+        &self,
+        volumes: &[Volume],
+        claims: &[&'a str],
+    ) -> Result<Vec<&'a str>> {
+        let mut lost = Vec::new();
+        for name in claims {
+            let Some(volume) = volumes.iter().find(|volume| volume.claim.name == *name) else {
+                continue;
+            };
+            let is_lost = Box::pin(lacks_trash_space(&self.admin, volume)).await;
+            if is_lost.map_err(|error| CommandError::TrashSpace(error.into()))? {
+                lost.push(*name);
+            }
+        }
+        if lost.is_empty() {
+            return Ok(lost);
+        }
+
+        let question = format!(
+            "The disk is nearly full, so the trash cannot keep {}. Delete that data for good?",
+            Title::list(&lost)
+        );
+        match self.confirm(&question).await {
+            Ok(()) => Ok(lost),
+            Err(_) => Err(CommandError::VolumesKept),
+        }
     }
 
     /// Deletes objects, and waits until they are gone. A workload outlasts its Pods, so the next run also waits for them.

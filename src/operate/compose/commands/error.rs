@@ -39,6 +39,10 @@ pub enum CommandError {
     Unconfirmed(Cause),
     #[error(transparent)]
     Undo(Cause),
+    #[error("cannot tell whether the trash has space for the volumes")]
+    TrashSpace(#[source] Cause),
+    #[error("the services are down, and their volumes are kept; --yes deletes those for good")]
+    VolumesKept,
 
     #[error(transparent)]
     Project(#[from] Diagnostics),

@@ -30,6 +30,7 @@ use crate::{Admin, AppContents, Cluster, Dialog, Tasks};
 use report::WayBack;
 use runner::{OptionalJournal, RemovalRunner, delete_record};
 use space::check_trash_space;
+pub use space::lacks_trash_space;
 
 /// The context of a failure that the owner can do without.
 pub const BACKUP_FAILED: &str = "the backup failed (--no-backup goes on without it)";

@@ -13,7 +13,7 @@ use sampan_volumes_backup_core::schedule::Frequency;
 use sampan_volumes_backup_core::task::request;
 
 use super::goes_to_trash;
-use crate::{Cluster, Tasks};
+use crate::{Admin, Cluster, Tasks};
 
 /// The claims whose volumes the trash would delete at once. Fails if that could lose data, unless the owner allows it.
 pub(super) async fn check_trash_space(
@@ -27,19 +27,11 @@ pub(super) async fn check_trash_space(
     volumes.retain(|(volume, _)| goes_to_trash(plan, &volume.claim));
     let mut endangered = Vec::new();
     for (volume, frequency) in volumes {
-        for (node, path) in disks_of(&cluster.client, &volume).await? {
-            let error = match tasks.run(&node, request::CheckTrashSpace { path }).await {
-                Ok(outcome) if !outcome.is_nearly_full => continue,
-                Ok(_) => None,
-                Err(error) => Some(format!("{error:#}")),
-            };
-            endangered.push(EndangeredVolume {
-                claim: volume.claim.name.clone(),
-                node,
-                has_opted_out: frequency == Frequency::Never,
-                error,
-            });
-        }
+        let found = dangers(&cluster.client, tasks, &volume).await?;
+        endangered.extend(found.into_iter().map(|danger| EndangeredVolume {
+            has_opted_out: frequency == Frequency::Never,
+            ..danger
+        }));
     }
 
     if !allows_loss {
@@ -47,6 +39,34 @@ pub(super) async fn check_trash_space(
     }
     endangered.retain(|volume| volume.error.is_none());
     Ok(endangered.into_iter().map(|volume| volume.claim).collect())
+}
+
+/// Whether a node says that its trash would delete the volume at once.
+pub async fn lacks_trash_space(admin: &Admin, volume: &Volume) -> anyhow::Result<bool> {
+    let found = dangers(&admin.cluster.client, &admin.tasks, volume).await?;
+    Ok(found.iter().any(|danger| danger.error.is_none()))
+}
+
+async fn dangers(
+    client: &Client,
+    tasks: &Tasks,
+    volume: &Volume,
+) -> anyhow::Result<Vec<EndangeredVolume>> {
+    let mut endangered = Vec::new();
+    for (node, path) in disks_of(client, volume).await? {
+        let error = match tasks.run(&node, request::CheckTrashSpace { path }).await {
+            Ok(outcome) if !outcome.is_nearly_full => continue,
+            Ok(_) => None,
+            Err(error) => Some(format!("{error:#}")),
+        };
+        endangered.push(EndangeredVolume {
+            claim: volume.claim.name.clone(),
+            node,
+            has_opted_out: false,
+            error,
+        });
+    }
+    Ok(endangered)
 }
 
 /// Each node that has the volume's data, with its path there. One full disk deletes both copies of a replicated volume.

@@ -160,7 +160,7 @@ fn up() -> Command {
         ),
         flag(
             "force-recreate",
-            "Restart the services even if nothing changed",
+            "Recreate the services even if nothing changed, which discards their files outside volumes",
         ),
         build_first(),
         remove_orphans(),

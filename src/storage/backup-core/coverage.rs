@@ -78,7 +78,7 @@ fn writable_host_paths(pod: &Pod) -> impl Iterator<Item = UncoveredData> {
         let advice = if source.type_.as_deref() == Some("File")
             && labels.is_some_and(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
         {
-            format!("; if it is in the project's directory, `{}` on that node changes that", command!("sampan compose up --force-recreate"))
+            format!("; if it is in the project's directory, `{}` on that node changes that", command!("sampan compose up --force-recreate SERVICE"))
         } else {
             String::new()
         };

@@ -64,7 +64,7 @@ impl Session {
             self.warn(&format!(
                 "backups lack what the app writes to {}; `{}` on the project's node changes that",
                 file_title(&project.directory, path),
-                command!("sampan compose up --force-recreate")
+                command!("sampan compose up --force-recreate SERVICE")
             ));
         }
     }

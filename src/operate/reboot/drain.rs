@@ -14,6 +14,7 @@ use sampan_scheduler::pod_info::PodInfo;
 use sampan_scheduler::replacement;
 use sampan_scheduler::selector::Selector;
 use sampan_scheduler::volumes::is_reachable;
+use sampan_types::keys;
 use sampan_types::reboot::Run;
 use sampan_types::replicated::Phase;
 
@@ -48,8 +49,17 @@ fn claims(pod: &Pod) -> impl Iterator<Item = String> {
 fn has_local_data(pod: &Pod) -> bool {
     let mut volumes = pod::spec(pod).volumes.iter().flatten();
     needs_empty_dir(pod)
+        || has_only_retained_files(pod)
         || replacement::writes_to_host(pod)
         || volumes.any(|volume| volume.ephemeral.is_some())
+}
+
+/// A Compose service keeps its files outside volumes on its node. One with a claim goes where that goes.
+fn has_only_retained_files(pod: &Pod) -> bool {
+    let labels = pod.metadata.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key(keys::COMPOSE_PROJECT))
+        && claims(pod).next().is_none()
+        && nodes::annotation(&pod.metadata, SAFE_TO_EVICT) != Some("true")
 }
 
 /// Whether the Pod has an `emptyDir` on disk, and has not declared it disposable.

@@ -97,6 +97,18 @@ fn a_pod_moves_only_if_it_is_replaced_elsewhere_with_its_data() {
 }
 
 #[test]
+fn a_compose_service_stays_with_its_files() {
+    let mut service = pod("p", "ReplicaSet", json!({}));
+    let project = (
+        sampan_types::keys::COMPOSE_PROJECT.to_owned(),
+        "home".to_owned(),
+    );
+    service.metadata.labels = Some([project].into());
+    let cluster = cluster(vec![service]);
+    assert!(cluster.movable_pods(&cluster.nodes[0]).is_empty());
+}
+
+#[test]
 fn replicas_leave_in_turn_and_budgets_cover_those_that_stay() {
     let replica = |name| pod(name, "ReplicaSet", json!({}));
     let mut cluster = cluster(vec![replica("web-1"), replica("web-2")]);

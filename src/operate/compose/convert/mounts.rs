@@ -73,7 +73,7 @@ impl<'a> ContainerMount<'a> {
         service.refuse(&[key, &index.to_string()], message);
     }
 
-    fn refuse_if_new(&self, message: impl Display) {
+    pub fn refuse_if_new(&self, message: impl Display) {
         let (service, key, index) = self.origin;
         service.refuse_if_new(&[key, &index.to_string()], message);
     }

@@ -85,8 +85,8 @@ impl<'a> Storage<'a> {
     fn volume(&mut self, draft: &mut Draft, mount: &mut ContainerMount) -> Option<Volume> {
         let source = match mount.source.clone() {
             Source::Claim(ClaimSource::Anonymous { .. }) if mount.service().replicas() > 1 => {
-                mount.warn(format!(
-                    "each replica has its own {}, which is lost with its Pod",
+                mount.refuse_if_new(format!(
+                    "each replica's volume at {} would be lost at `stop` and `restart`; mount a named volume or a tmpfs there",
                     mount.target
                 ));
                 json!({"emptyDir": {}})

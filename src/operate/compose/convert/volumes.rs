@@ -54,7 +54,15 @@ pub(super) fn source(context: &Context, key: &str, mount: &Mount) -> Option<Sour
             mount,
         ))
     } else if kind == "tmpfs" {
-        context.warn(&path, "each service gets a tmpfs of its own");
+        let services = context.project.services.values();
+        let mounts = services.map(|service| &service.volumes);
+        let is_own = |other: &Mount| other.source.as_deref() == Some(key);
+        if mounts.filter(|mounts| mounts.iter().any(is_own)).count() > 1 {
+            context.refuse_if_new(
+                &path,
+                "services cannot share a tmpfs; use a volume without `driver_opts`",
+            );
+        }
         // Each mount reads them.
         ignored.clear();
         Source::Memory {
@@ -67,6 +75,12 @@ pub(super) fn source(context: &Context, key: &str, mount: &Mount) -> Option<Sour
             context.refuse_if_new(
                 &path,
                 "the export would be mounted without `sec` and `xprtsec`; mount it on the host, and use a bind mount",
+            );
+        }
+        if ["noexec", "nosuid", "nodev"].into_iter().any(has) {
+            context.refuse_if_new(
+                &path,
+                "the export would be mounted without `noexec`, `nosuid` and `nodev`; mount it on the host, and use a bind mount",
             );
         }
         export

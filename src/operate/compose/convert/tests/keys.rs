@@ -104,7 +104,23 @@ fn what_cannot_be_carried_out_stops_only_a_new_project() {
     let fixed = "services:
   web: {image: a, environment: {URL: 'http://10.1.0.2:80'}}
   db: {image: a, networks: {default: {ipv4_address: 10.1.0.2}}}";
+    let volume = |options: &str| {
+        let services =
+            "services: {a: {image: a, volumes: ['v:/v']}, b: {image: a, volumes: ['v:/v']}}";
+        Case::new(&format!(
+            "{services}\nvolumes: {{v: {{driver_opts: {{{options}}}}}}}"
+        ))
+    };
     for (mut case, expected) in [
+        (
+            Case::web("scale: 2, volumes: [/data]"),
+            "each replica's volume",
+        ),
+        (volume("type: tmpfs, device: tmpfs"), "cannot share a tmpfs"),
+        (
+            volume("type: nfs, device: 'nas:/a', o: noexec"),
+            "without `noexec`",
+        ),
         (Case::web("stop_signal: SIGNONE"), "expected a signal"),
         (Case::web("ulimits: {rtprio: 9}"), "SYS_NICE"),
         (Case::web("memswap_limit: 1g"), "needs a `mem_limit`"),

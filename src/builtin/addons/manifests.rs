@@ -343,6 +343,7 @@ impl Deployer {
             return Ok(());
         }
         let elsewhere = inventory.held_by_others(&api.client).await?;
+        let claim_owners = prune::claim_owners(&api.client).await?;
         for (id, Entry { file, uid, .. }) in due {
             let (reason, outcome) = if elsewhere.contains(&id) {
                 ("NotPruned", "was left: another server's manifests have it")
@@ -353,6 +354,8 @@ impl Deployer {
                 )
             } else if NEVER_PRUNED.contains(&(&id.group, &id.kind)) {
                 ("NotPruned", "was left: deleting it could destroy data")
+            } else if claim_owners.contains(&uid) {
+                ("NotPruned", "was left: its claims would be deleted with it")
             } else {
                 match self.delete(&id, uid, &api.client).await {
                     Ok(true) => ("Pruned", "was deleted"),

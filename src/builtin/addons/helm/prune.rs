@@ -166,6 +166,17 @@ async fn data_owners(client: &Client) -> Result<BTreeSet<String>, Error> {
     let mut data = list_metadata(client, &claims, &ListParams::default()).await?;
     let not_releases = ListParams::fields("type!=helm.sh/release.v1");
     data.extend(list_metadata(client, &target_of::<Secret>(None, None), &not_releases).await?);
+    owners_of_all(client, &data).await
+}
+
+/// Like [`data_owners`], for claims alone.
+pub(crate) async fn claim_owners(client: &Client) -> Result<BTreeSet<String>, Error> {
+    let claims = target_of::<PersistentVolumeClaim>(None, None);
+    let claims = list_metadata(client, &claims, &ListParams::default()).await?;
+    owners_of_all(client, &claims).await
+}
+
+async fn owners_of_all(client: &Client, data: &[ObjectMeta]) -> Result<BTreeSet<String>, Error> {
     let sets = target_of::<StatefulSet>(None, None);
     let sets = list_metadata(client, &sets, &ListParams::default()).await?;
 

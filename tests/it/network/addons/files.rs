@@ -47,6 +47,16 @@ fn manifests_are_applied_and_pruned_with_care() {
         '[[{"group": "", "kind": "ConfigMap", "namespace": "default", "name": "shared"}, {"file": "x.yaml", "uid": "", "absent": false}]]'}}"#,
     );
 
+    write("owner.yaml", &config_map("owner", "first"));
+    shows(&plane.sampan, "get configmaps", "owner");
+    let uid = run(&mut plane
+        .sampan
+        .kubectl("get configmap owner -o jsonpath={.metadata.uid}"));
+    plane.sampan.apply(&format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: data, ownerReferences: [{{apiVersion: v1, kind: ConfigMap, name: owner, uid: '{uid}'}}]}},
+        spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}"
+    ));
+
     // Files change while the server is down, and one of them is broken.
     plane.sampan.terminate();
     write("skipped.yaml.skip", "");
@@ -59,7 +69,12 @@ fn manifests_are_applied_and_pruned_with_care() {
         directory.join("apps/moved.yml"),
     )
     .unwrap();
-    for name in ["apps/boats.YAML", "shared.yaml", "pruned.yaml"] {
+    for name in [
+        "apps/boats.YAML",
+        "shared.yaml",
+        "pruned.yaml",
+        "owner.yaml",
+    ] {
         fs::remove_file(directory.join(name)).unwrap();
     }
     plane.start_again();
@@ -100,6 +115,7 @@ fn manifests_are_applied_and_pruned_with_care() {
         "renovate.json is left out",
         "default/pruned is no longer in pruned.yaml and was deleted",
         "Namespace harbour is no longer",
+        "its claims would be deleted with it",
         "another server's manifests have it",
     ] {
         shows(server, "get events -n kube-system", event);
@@ -108,7 +124,7 @@ fn manifests_are_applied_and_pruned_with_care() {
     is_gone(server, "boats -n harbour");
     run(&mut server.kubectl("get crd/boats.boats.test namespace/harbour"));
     let left = run(&mut server.kubectl("get configmaps -o jsonpath={.items[*].metadata.name}"));
-    assert_eq!(left, "kube-root-ca.crt moved shared skipped");
+    assert_eq!(left, "kube-root-ca.crt moved owner shared skipped");
     assert!(!status().contains("manifests"));
 
     // A file that parses but cannot be applied prunes nothing either.

@@ -75,6 +75,27 @@ fn a_removal_never_loses_the_only_copy() {
     shell(server, &format!("{REMOVE} --no-backup --allow-data-loss")).unwrap();
     assert!(server.get(CLAIM).is_err());
     wait_for_an_empty_trash(server);
+
+    let file = scratch.path().join("compose.yaml");
+    let service = json!({"image": IMAGE, "restart": "always", "stop_grace_period": "1s", "volumes": ["data:/data"]});
+    let project = json!({"name": "notes", "services": {"web": service}, "volumes": {"data": {}}});
+    fs::write(&file, project.to_string()).unwrap();
+    let compose = |words: &str| {
+        let (file, access) = (file.display(), server.kubeconfig());
+        let line = format!(
+            "sampan compose --kubeconfig {} -f {file} {words}",
+            access.display()
+        );
+        shell(server, &line)
+    };
+    compose("up --no-docker-check").unwrap();
+    let refusal = compose("down -v").unwrap_err();
+    assert!(refusal.contains("the trash cannot keep"), "{refusal}");
+    let said = compose("down -v --yes").unwrap();
+    assert!(
+        said.contains("Volumes deleted for good") && !said.contains("brings them back"),
+        "{said}"
+    );
 }
 
 /// A line as under sudo, with both output streams in one.

@@ -558,7 +558,9 @@ impl World {
             Event::Move => drop(self.move_app()),
             Event::Remove => self.remove(),
             Event::Return(age) if self.binding.is_none() => {
-                self.check_command(|world| drop(world.return_app(age)))?
+                self.check_command(|world| {
+                    world.return_app(age);
+                })?
             }
             Event::Edit if self.binding.is_some() && !self.present().is_empty() => self.write(),
             Event::DeleteFolder(node) if !self.is_in_use(node) => self.machines[node].files = None,

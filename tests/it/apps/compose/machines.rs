@@ -178,7 +178,19 @@ fn create_project(server: &PoweredMachine, nas: &Scratch) {
 fn an_upgraded_cluster_backs_up_its_image_once_it_is_included(server: &PoweredMachine) {
     let setup = "echo secret >$NAS/password
         sampan backup setup $NAS/repository --password-file=$NAS/password --max-pause=5m --images=false";
-    let said = run(server, &format!("{setup}; {AS_UPGRADED}; sampan backup"));
+    run(server, setup);
+    eventually(
+        "the leader has taken the backup that setup asks for",
+        || {
+            let requests = server.try_shell("sampan kubectl get configmap sampan-backup -n kube-system -o jsonpath='{.data.backup-request} {.data.served-request}'")?;
+            let is_served = requests
+                .trim()
+                .split_once(' ')
+                .is_some_and(|(last, served)| last == served);
+            is_served.then_some(()).ok_or(requests)
+        },
+    );
+    let said = run(server, &format!("{AS_UPGRADED}; sampan backup"));
     assert_has(&said, &["uploaded it"]);
     assert_has(&run(server, "sampan status || true"), &IMAGE_WAITS);
     let said = try_run(

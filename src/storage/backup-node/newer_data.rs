@@ -214,7 +214,7 @@ impl Suspect {
         Ok(Some(MissedSnapshot {
             snapshot: newer,
             needs_choice: shortfall.needs_choice(),
-            has_files: !self.survey.is_empty,
+            is_missed_by_return: !self.survey.is_empty || copies.ends_behind(volume),
             ..missed
         }))
     }

@@ -14,8 +14,8 @@ pub struct MissedSnapshot {
     pub node: String,
     pub bytes: u64,
     pub is_file: bool,
-    /// The directory has other files, which a return would keep.
-    pub has_files: bool,
+    /// A return would keep the directory's other files, or fill it from a snapshot that is behind.
+    pub is_missed_by_return: bool,
     /// Without it, the app starts, and the volume counts as behind its backups.
     pub needs_choice: bool,
 }
@@ -27,7 +27,7 @@ impl From<&Snapshot> for MissedSnapshot {
             node: snapshot.node.clone(),
             bytes: snapshot.bytes,
             is_file: snapshot.is_file,
-            has_files: false,
+            is_missed_by_return: false,
             needs_choice: true,
         }
     }

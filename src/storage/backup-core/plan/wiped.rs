@@ -40,6 +40,12 @@ impl Copies {
         remains.is_loss_of(self.last_of(&volume.name).map_or(0, |last| last.bytes))
     }
 
+    /// Whether the volume's last snapshot lacks newer data, about which the owner has not chosen.
+    pub fn ends_behind(&self, volume: &Volume) -> bool {
+        let last = self.last_of(&volume.name);
+        last.is_some_and(|last| !last.behind.is_empty())
+    }
+
     /// The snapshot whose data a backup would replace with that of a wiped directory. That backup then begins a new line of
     /// snapshots, and the volume is behind until the owner has chosen.
     pub fn missed_by_backup(

@@ -21,7 +21,7 @@ use serde_json::json;
 use super::steps::{ClaimData, Facts};
 use crate::{Admin, Dialog, NewerData, StartingClaims, find_newer_data};
 
-/// Fails if a project would return to a directory that has files, but not its newest data. Only an empty one is restored.
+/// Fails if a project would return without its newest data. Only an empty directory is restored, from its last snapshot.
 pub(super) async fn check_are_current(
     admin: &Admin,
     saved: &SavedNamespace,
@@ -56,7 +56,7 @@ pub(super) async fn check_are_current(
     let mut lines = String::new();
     for (name, newer) in find_newer_data(admin, &starting).await?.newer {
         if let (NewerData::OfDirectory(missed), Some((path, node))) = (&newer, paths.get(&*name))
-            && missed.has_files
+            && missed.is_missed_by_return
         {
             let path = Untrusted::new(&path.to_string_lossy()).to_string();
             lines += &format!("\n  {path} on node {node} {}", newer.describe());
@@ -64,7 +64,8 @@ pub(super) async fn check_are_current(
     }
     anyhow::ensure!(
         lines.is_empty(),
-        "nothing was changed:{lines}\nTo restore that data, move what is there aside, and run the command again. To start without it, run `{}` in the project's directory",
+        "nothing was changed:{lines}\nIn the project's directory, `{}` restores that data, and `{}` starts without it",
+        command!("sampan compose up --yes"),
         command!("sampan compose up --fresh")
     );
     Ok(())

@@ -412,7 +412,8 @@ impl World {
         let has_files = !self.present().is_empty() || self.home().has_sample;
         let is_checked = !self.follows(OldRule::AReturnOnlyWarns)
             && !self.follows(OldRule::AReturnTakesWhatIsThere);
-        if is_checked && has_files && self.find_newer_data(true).is_some() {
+        let is_missed = has_files || self.copies().ends_behind(&self.volume()?);
+        if is_checked && is_missed && self.find_newer_data(true).is_some() {
             self.binding = None;
             self.reached.insert("a return changes nothing");
             return None;
@@ -557,11 +558,9 @@ impl World {
             Event::UpWithFresh(node) => self.check_command(|world| world.up(node, Some(false)))?,
             Event::Move => drop(self.move_app()),
             Event::Remove => self.remove(),
-            Event::Return(age) if self.binding.is_none() => {
-                self.check_command(|world| {
-                    world.return_app(age);
-                })?
-            }
+            Event::Return(age) if self.binding.is_none() => self.check_command(|world| {
+                world.return_app(age);
+            })?,
             Event::Edit if self.binding.is_some() && !self.present().is_empty() => self.write(),
             Event::DeleteFolder(node) if !self.is_in_use(node) => self.machines[node].files = None,
             Event::Wipe(node) if !self.is_in_use(node) => {

@@ -342,10 +342,14 @@ async fn a_dead_node_does_not_hold_up_its_own_diagnosis() {
         .expect("pod/web", Layer::Node, "stopped reporting")
         .await;
     assert!(started.elapsed() < Duration::from_secs(1));
-    // One that is merely slow gets the whole timeout, and a wrong clock alone condemns none.
+    // One that is merely slow gets the whole timeout and stays unknown, and a wrong clock alone condemns none.
     let started = Instant::now();
     silent
-        .expect("pod/web", Layer::Node, "does not respond")
+        .expect(
+            "pod/web",
+            Layer::None,
+            "leaves out the components of node pi",
+        )
         .await;
     assert!(started.elapsed() >= TIMEOUT);
     World::healthy()

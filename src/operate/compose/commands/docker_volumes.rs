@@ -475,7 +475,11 @@ mod tests {
 
     /// The volumes that are copied, or `refused`.
     fn copied(yaml: &str, survey: &Survey) -> String {
-        match copies("app", &planned(yaml).1, survey, &UpOptions::default()) {
+        copied_by(&planned(yaml).1, survey)
+    }
+
+    fn copied_by(plan: &Plan, survey: &Survey) -> String {
+        match copies("app", plan, survey, &UpOptions::default()) {
             Ok((copies, _)) => copies.into_iter().map(|copy| copy.source.name).collect(),
             Err(_) => "refused".to_owned(),
         }
@@ -567,10 +571,20 @@ mod tests {
         let mount = json!({"Name": "c", "Source": "/docker/c/_data", "Destination": "/data"});
         let mut survey = survey(json!([{"State": "exited", "Labels": labels, "Mounts": [mount]}]));
         let scaled = "services: {db: {image: db, restart: always, scale: 2, volumes: [/data]}}";
-        assert_eq!(copied(scaled, &survey), "refused");
+        // The conversion itself refuses it in a new project.
+        let cluster = Some(crate::plan::ClusterFacts {
+            has_project: true,
+            ..Default::default()
+        });
+        let facts = crate::plan::Facts {
+            cluster,
+            ..Default::default()
+        };
+        let plan = crate::commands::testing::planned_with(scaled, facts).1;
+        assert_eq!(copied_by(&plan, &survey), "refused");
         assert_eq!(copied(&scaled.replace("volumes", "tmpfs"), &survey), "");
         survey.record = json!({"metadata": {"name": "app"}});
-        assert_eq!(copied(scaled, &survey), "");
+        assert_eq!(copied_by(&plan, &survey), "");
     }
 
     #[test]

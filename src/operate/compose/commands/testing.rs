@@ -17,12 +17,15 @@ volumes: {data: {}}
 
 /// The project `app` in `/srv/app` on the node `pi`.
 pub(super) fn planned(yaml: &str) -> (Project, Plan) {
+    planned_with(yaml, Facts::default())
+}
+
+pub(super) fn planned_with(yaml: &str, mut facts: Facts) -> (Project, Plan) {
     let project = crate::load::from_text(yaml, &[]).unwrap().project;
     let options = Options {
         home_node: Some("pi".to_owned()),
         ..Options::default()
     };
-    let mut facts = Facts::default();
     facts
         .paths
         .insert("/srv/app/files".into(), PathKind::Directory);

@@ -33,6 +33,10 @@ def compose(verb: str, *words: str, settles: bool = True) -> Step:
     return Step("compose", name=verb, arguments={"words": words} if words else {}, settles=settles)
 
 
+def anonymous_volumes(keys: Json) -> list[str]:
+    return [entry for entry in keys.get("volumes", []) if isinstance(entry, str) and ":" not in entry]
+
+
 class History:
     """Draws a project, and then events that fit it."""
 
@@ -97,7 +101,9 @@ class History:
         if self.rng.random() < 0.4 and "'type': 'tmpfs'" not in str(self.services["web"]):
             return self.add("worker", [{"restart": "always"}, {"volumes_from": ["web"]}])
         replicas = self.rng.choice([{"scale": 2}, {"deploy": {"replicas": 2}}])
-        return self.add("worker", [*self.draw_server_keys(0.5), replicas])
+        # Kept: an anonymous volume of several replicas is refused.
+        fragments = [keys for keys in self.draw_server_keys(0.5) if not anonymous_volumes(keys)]
+        return self.add("worker", [*fragments, replicas])
 
     def draw_sidecar(self) -> list[Step]:
         shared = {"network_mode": "service:web", "environment": {"LISTEN": "8081"}}

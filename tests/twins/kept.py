@@ -43,7 +43,7 @@ NEWER = {
 COMPOSE = {
     "The default host name is the Pod's name, and not the container's ID":
         r"upstream (App|Network)/\w+: (env='HOSTNAME|hostname)=[0-9a-f]{12}\b"
-        r"|Sampan (App|Network)/\w+: (env='HOSTNAME|hostname)=(web|db|worker)-(\d|\w+-\w{5})'?$",
+        r"|Sampan (App|Network)/\w+: (env='HOSTNAME|hostname)=(web|db|worker)-(\d|(\w+-)?\w{5})'?$",
     "A container has the variables of Kubernetes, and those from which the hidden words of its commands are read":
         r"Sampan App/\w+: env='(KUBERNETES|COMPOSE)_",
     "A service on the host's network sees the interfaces of its own engine":
@@ -135,6 +135,8 @@ PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
         (r"Pod/|Container/|Process/|Step/|Disk", situations.has_restarted_behind_init_containers),
     "A Compose service that looks like a server is kept running without `restart: always` too; `up` warns of it":
         (r"App/web|Log/web|Files/|Network/|Port/|Directory", situations.has_revived_server),
+    "`restart: true` in `depends_on` also restarts a service when its stopped dependency starts again":
+        (r"Log/web|Files/|Directory", situations.has_started_followed_service),
 }
 
 

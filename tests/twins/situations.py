@@ -197,3 +197,11 @@ def has_revived_server(situation: Situation) -> bool:
     runs = [bool(find(facts, r"(App/web): ")) for facts in (situation.theirs, situation.ours)]
     return (situation.steps[-1].verb in ("signal", "power-cut") and policies[-1:] in ([None], ["on-failure"])
             and runs == [False, True])
+
+
+def has_started_followed_service(situation: Situation) -> bool:
+    """Whether the last step has started `db` after a `stop` of it alone, and `web` asks to restart with it."""
+    dependencies = [step.arguments.get("depends_on", {}).get("db", {}) for step in situation.steps]
+    commands = [(step.name, *step.arguments.get("words", ())) for step in situation.steps[-2:]]
+    return (commands in ([("stop", "db"), ("start",)], [("stop", "db"), ("up", "-d")])
+            and any(dependency.get("restart") for dependency in dependencies))

@@ -40,10 +40,14 @@ class Host(Machine):
         raise NotImplementedError
 
     def command(self, directory: str, words: list[str], text: str = "") -> subprocess.CompletedProcess[str]:
-        """Runs a command on the machine, and counts it towards the machine's CPU time. Threads may do so at once."""
-        group = next(group for kind, group in self.groups.items() if "cpuacct" in kind)
-        script = (f'echo $$ >{group}/cgroup.procs; exec nsenter --target={self.init} --all '
-                  f'env --chdir={directory} timeout {COMMAND_TIMEOUT_SECONDS} "$@"')
+        """Runs a command on the machine. Threads may do so at once.
+
+        It has the lowest priority there, or its polling would starve the engine that it waits for.
+        """
+        groups = [group for kind, group in self.groups.items() if {"cpu", "cpuacct"} & {*kind.split(",")}]
+        script = "".join(f"echo $$ >{group}/cgroup.procs; " for group in groups)
+        script += (f'exec nice -n 19 nsenter --target={self.init} --all '
+                   f'env --chdir={directory} timeout {COMMAND_TIMEOUT_SECONDS} "$@"')
         environment = {"PATH": os.environ["PATH"], "HOME": "/var/tmp", **GO_SETTINGS}
         return subprocess.run(["sh", "-ec", script, "sh", *words], input=text, text=True, capture_output=True,
                               env=environment)

@@ -88,6 +88,8 @@ COMPOSE_IN_PLACES: Conditional = {
         (r"is-pid-1=", situations.sharing_services_with_init),
     "The alias of a link holds throughout the project":
         (r"page=http://sql:", situations.linked_services),
+    "A link gives no default container name to a service that has a `container_name`":
+        (r"page=http://\$NS-db-1:", situations.services_linked_to_renamed_one),
     "A completed service runs again only if it or its mounted files have changed":
         (r"line=done$", situations.tasks_done_more_often_by_docker),
 }

@@ -190,6 +190,11 @@ def linked_services(situation: Situation) -> set[str]:
     return {"Network/db"} if services_with(situation, "links") else set()
 
 
+def services_linked_to_renamed_one(situation: Situation) -> set[str]:
+    is_renamed = "db" in services_with(situation, "container_name")
+    return {f"Network/{name}" for name in services_with(situation, "links") if is_renamed}
+
+
 def has_revived_server(situation: Situation) -> bool:
     """Whether only Sampan has started `web` again, and its policy neither asks for that nor forbids it."""
     settings = [step.arguments for step in situation.steps if step.name == "web"]

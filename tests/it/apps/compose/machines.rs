@@ -219,7 +219,12 @@ fn an_upgraded_cluster_backs_up_its_image_once_it_is_included(server: &PoweredMa
 }
 
 fn a_project_that_is_down_keeps_its_image(server: &PoweredMachine) {
-    run(server, &format!("sampan compose down -t 0; {AS_UPGRADED}"));
+    // `down` would wait for the Pods of the dead machine.
+    let forget = "sampan kubectl delete pods -n wiki --field-selector=spec.nodeName=pi2 --force";
+    run(
+        server,
+        &format!("{forget}; sampan compose down -t 0; {AS_UPGRADED}"),
+    );
     assert_has(&run(server, "sampan status || true"), &IMAGE_WAITS);
 }
 

@@ -55,7 +55,7 @@ pub(crate) fn undo_command(app: &sampan_types::app::App) -> Command {
     command!("sampan app undo").about(&app.namespace, &app.name)
 }
 
-/// Observes, plans and asks. `None` if the last update is undone already.
+/// Observes, plans and asks. `None` if the undo or redo is done already.
 pub async fn confirm_undo(
     admin: &Admin,
     request: &UndoRequest,

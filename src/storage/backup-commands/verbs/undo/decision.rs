@@ -189,6 +189,13 @@ fn plan_whole(
     } = request;
     let live = facts.live_images();
     let lead = undo::lead(&facts.records, subject, choice)?;
+    // A redo that is repeated, as after an interruption, must not take itself back.
+    if *choice == UpdateChoice::Redo
+        && lead.kind == UpdateKind::Undo
+        && undo::is_redo(lead, &facts.records, subject)
+    {
+        return Ok(None);
+    }
     let (unrecorded, mut records): (Vec<_>, Vec<_>) = facts
         .records
         .iter()
@@ -230,10 +237,16 @@ fn plan_whole(
 }
 
 fn undone_already(request: &UndoRequest, facts: &UndoFacts) -> Result<Decision, UndoError> {
-    let mut notes = vec![format!(
-        "the last update is undone already; `{}` returns to it",
-        request.command.clone().with("--redo")
-    )];
+    let mut notes = vec![match request.choice {
+        UpdateChoice::Redo => format!(
+            "the last undo is taken back already; `{}` repeats it",
+            request.command
+        ),
+        _ => format!(
+            "the last update is undone already; `{}` returns to it",
+            request.command.clone().with("--redo")
+        ),
+    }];
     notes.extend(question::choices(&facts.records, &request.subject, None));
     let mut unsaved = Vec::new();
     for volume in &facts.volumes {

@@ -107,6 +107,12 @@ impl Holds {
     /// Ends the hold, and waits until a Pod runs again.
     pub(crate) async fn start_pods(&self, held: &mut Hold) -> Result<(), HoldError> {
         let hold = held.clone();
+        if hold.record.had_pods {
+            // While the record exists. Without it, a repeated command would leave these Pods waiting on their old node.
+            let mut volumes = Volume::list(&self.client).await?;
+            volumes.retain(|volume| hold.claims().any(|claim| claim == volume.claim));
+            self.delete_misplaced_pods(&volumes).await?;
+        }
         let volumes = self.release(held).await?;
         if !hold.record.had_pods {
             return Ok(());
@@ -139,9 +145,11 @@ impl Holds {
     }
 
     /// Before the hold ends, or a replicated volume would follow these Pods.
-    pub(crate) async fn delete_misplaced_pods(&self, volume: &Volume) -> Result<(), HoldError> {
-        let volumes = std::slice::from_ref(volume);
-        for pod in self.pods_in(&volume.claim.namespace).await? {
+    pub(crate) async fn delete_misplaced_pods(&self, volumes: &[Volume]) -> Result<(), HoldError> {
+        let Some(first) = volumes.first() else {
+            return Ok(());
+        };
+        for pod in self.pods_in(&first.claim.namespace).await? {
             if uses_any(&pod, volumes) && is_misplaced(&pod, volumes) {
                 self.delete_pod(&pod, true).await?;
             }

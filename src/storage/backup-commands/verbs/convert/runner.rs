@@ -339,7 +339,11 @@ impl Runner<Hold> for Converter<'_> {
                     self.kept = aside;
                 }
             }
-            ConvertStep::DeleteMisplacedPods => holds.delete_misplaced_pods(&self.volume).await?,
+            ConvertStep::DeleteMisplacedPods => {
+                holds
+                    .delete_misplaced_pods(std::slice::from_ref(&self.volume))
+                    .await?
+            }
             ConvertStep::Start => holds.start_pods(hold).await?,
         }
         Ok(())

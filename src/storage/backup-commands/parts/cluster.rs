@@ -57,6 +57,9 @@ pub struct Cluster {
     pub client: Client,
     pub(crate) settings: Settings,
     dialog: Dialog,
+    /// Answers in place of restic.
+    #[cfg(test)]
+    pub(crate) fake_listing: Option<repository::FakeListing>,
 }
 
 impl Cluster {
@@ -65,6 +68,8 @@ impl Cluster {
             client,
             settings,
             dialog,
+            #[cfg(test)]
+            fake_listing: None,
         }
     }
 

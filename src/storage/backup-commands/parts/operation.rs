@@ -11,7 +11,7 @@ pub mod legacy;
 #[cfg(test)]
 pub mod model;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use serde::{Deserialize, Serialize};
 

@@ -9,6 +9,9 @@ use sampan_volumes_backup_repository::{Repository, blocking};
 
 use super::{Cluster, ClusterError};
 
+#[cfg(test)]
+pub(super) type FakeListing = std::sync::Arc<dyn Fn() -> Listing + Send + Sync>;
+
 impl Cluster {
     pub async fn restic(&self) -> Result<Restic, ClusterError> {
         Ok(Restic::new(
@@ -31,13 +34,7 @@ impl Cluster {
         list: fn(&Restic) -> anyhow::Result<Listing>,
     ) -> Result<Vec<Snapshot>, ClusterError> {
         let restic = self.restic().await?;
-        let listing = blocking(move || list(&restic))
-            .await
-            .map_err(ClusterError::Repository)?;
-        if let Some(warning) = listing.warning() {
-            self.dialog.note(&format!("warning: {warning}"));
-        }
-        Ok(listing.restorable())
+        Ok(self.listing(restic, list).await?.restorable())
     }
 
     /// Adds the repository's snapshots to what is in the trash.
@@ -48,12 +45,24 @@ impl Cluster {
     ) -> Result<Copies, ClusterError> {
         let restic = self.restic().await?;
         let lineage = restic.repository.cluster.clone();
+        Ok(copies.with(&lineage, self.listing(restic, list).await?))
+    }
+
+    async fn listing(
+        &self,
+        restic: Restic,
+        list: fn(&Restic) -> anyhow::Result<Listing>,
+    ) -> Result<Listing, ClusterError> {
+        #[cfg(test)]
+        if let Some(fake) = &self.fake_listing {
+            return Ok(fake());
+        }
         let listing = blocking(move || list(&restic))
             .await
             .map_err(ClusterError::Repository)?;
         if let Some(warning) = listing.warning() {
             self.dialog.note(&format!("warning: {warning}"));
         }
-        Ok(copies.with(&lineage, listing))
+        Ok(listing)
     }
 }

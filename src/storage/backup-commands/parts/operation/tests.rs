@@ -1,11 +1,96 @@
-//! The executor, with a small restore as its command.
+//! The executor, and the harness in which the tests of each command interrupt it.
 
 #![allow(clippy::unwrap_used)]
 
-use super::model::{Command, Data, Place, World, interrupt_everywhere};
+pub(crate) mod api;
+pub(crate) mod commands;
+mod controllers;
+pub(crate) mod fixture;
+pub(crate) mod harness;
+pub(crate) mod node;
+pub(crate) mod world;
+
+use futures_util::FutureExt as _;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use sampan_client::ObjectKey;
+use sampan_client::testing::FakeServer;
+use sampan_types::keys;
+use sampan_volumes_backup_core::Volume;
+
 use super::*;
+use crate::parts::hold::Hold;
+use crate::{Admin, Holds};
+use commands::{Restore, Run};
+use fixture::Kind;
+use harness::{Command, Session, Silent, dialog, interrupt_everywhere};
+use world::{NAMESPACE, World};
 
 const CLAIMS: [&str; 2] = ["db", "files"];
+
+/// A volume on node `a`, as a plan observes it.
+pub(crate) fn volume(claim: &str, is_held: bool) -> Volume {
+    let mut object = PersistentVolume::default();
+    object.metadata.annotations =
+        is_held.then(|| [(keys::HOLD.to_owned(), "held".to_owned())].into());
+    Volume {
+        name: format!("pvc-{claim}"),
+        claim: ObjectKey::new(NAMESPACE, claim),
+        node: "a".to_owned(),
+        path: format!("/{claim}").into(),
+        is_static: false,
+        object,
+    }
+}
+
+/// A restore with a fault that the harness has to find.
+enum Faulty {
+    Silent(Restore),
+    OneByOne(Restore),
+}
+
+impl Command for Faulty {
+    fn run<'a>(&'a self, admin: &'a Admin, session: &'a Session) -> Run<'a> {
+        async move {
+            match self {
+                Self::Silent(restore) => restore.run(&session.admin(Silent), session).await?,
+                Self::OneByOne(restore) => {
+                    for claim in &restore.claims {
+                        let one = Restore {
+                            claims: vec![claim.clone()],
+                            ..restore.clone()
+                        };
+                        one.run(admin, session).await?;
+                    }
+                }
+            }
+            Ok(())
+        }
+        .boxed_local()
+    }
+
+    fn is_done(&self, world: &World) -> bool {
+        let (Self::Silent(restore) | Self::OneByOne(restore)) = self;
+        restore.is_done(world)
+    }
+}
+
+async fn interrupt(fault: fn(Restore) -> Faulty) {
+    let mut world = World::release(&CLAIMS.map(|claim| (claim, Kind::Local)));
+    let restore = fault(Restore::to_now(&mut world));
+    interrupt_everywhere(&world, &restore, &[]).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "is lost to the owner")]
+async fn the_harness_finds_data_that_is_replaced_in_silence() {
+    interrupt(Faulty::Silent).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "volumes of different times")]
+async fn the_harness_finds_an_app_that_starts_on_mixed_data() {
+    interrupt(Faulty::OneByOne).await;
+}
 
 #[derive(Debug, Clone, PartialEq)]
 enum RestoreStep {
@@ -49,72 +134,6 @@ fn steps(claims: &[&'static str]) -> Vec<RestoreStep> {
     steps
 }
 
-/// Restores the first write.
-#[derive(Clone)]
-struct Restore {
-    steps: Vec<RestoreStep>,
-    names_replaced_data: bool,
-}
-
-impl Runner<World> for Restore {
-    type Step = RestoreStep;
-
-    async fn run(&mut self, step: &RestoreStep, world: &mut World) -> anyhow::Result<()> {
-        Ok(match step {
-            RestoreStep::Fetch(claim) => {
-                world.put(claim, Place::Download("a".into()), Data::from([1]))
-            }
-            RestoreStep::Stop => world.stop(),
-            RestoreStep::Install(claim) => world.install(claim, "a"),
-            RestoreStep::Release => world.release(),
-        }?)
-    }
-}
-
-impl Command for Restore {
-    fn run(&self, world: &mut World) -> anyhow::Result<()> {
-        let plan = Plan::new(Operation::Restore, self.steps.clone(), world.checkpoint());
-        world
-            .told
-            .extend(self.names_replaced_data.then_some(Place::Aside));
-        world.execute(plan, &mut self.clone())
-    }
-
-    fn check_done(&self, world: &World) {
-        let data = world.live("db").unwrap();
-        assert!(world.is_running() && data.contains(&1) && !data.contains(&2));
-    }
-}
-
-fn interrupt(steps: Vec<RestoreStep>, names_replaced_data: bool) -> usize {
-    let mut world = World::new(&CLAIMS, "a");
-    world.let_app_write();
-    let restore = Restore {
-        steps,
-        names_replaced_data,
-    };
-    interrupt_everywhere(&world, &restore, &[&restore]).len()
-}
-
-#[test]
-fn a_sound_plan_survives_every_interruption() {
-    assert_eq!(interrupt(steps(&CLAIMS), true), 4);
-}
-
-#[test]
-#[should_panic(expected = "is lost to the owner")]
-fn the_model_finds_data_that_is_replaced_in_silence() {
-    interrupt(steps(&CLAIMS), false);
-}
-
-#[test]
-#[should_panic(expected = "volumes of different times")]
-fn the_model_finds_an_exchange_under_running_pods() {
-    let mut steps = steps(&CLAIMS);
-    steps.retain(|step| *step != RestoreStep::Stop);
-    interrupt(steps, true);
-}
-
 fn killed_in(begun: &RestoreStep) -> Checkpoint {
     let all = steps(&["db"]);
     let finished = all.iter().take_while(|step| *step != begun);
@@ -144,16 +163,32 @@ fn a_checkpoint_skips_no_step_of_another_operation_or_of_new_work() {
     }
 }
 
-#[test]
-fn a_harmless_step_leaves_the_record_of_another_operation() {
-    let mut world = World::new(&CLAIMS, "a");
-    let interrupted = killed_in(&RestoreStep::Stop);
-    world.hold.get_or_insert_default().checkpoint = Some(interrupted.clone());
+struct Idle;
+
+impl Runner<Hold> for Idle {
+    type Step = RestoreStep;
+
+    async fn run(&mut self, _: &RestoreStep, _: &mut Hold) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_harmless_step_leaves_the_record_of_another_operation() {
+    let holds = Holds::new(FakeServer::new().client(), dialog());
+    let (mut hold, interrupted) = (Hold::default(), killed_in(&RestoreStep::Stop));
+    hold.add_claims(&[volume("db", true)]);
+    holds
+        .write(&mut hold, interrupted.clone(), false)
+        .await
+        .unwrap();
     let plan = Plan::new(Operation::Undo, vec![RestoreStep::Fetch("db")], None);
-    let mut runner = Restore {
-        steps: Vec::new(),
-        names_replaced_data: true,
-    };
-    world.execute(plan, &mut runner).unwrap();
-    assert_eq!(world.checkpoint(), Some(&interrupted));
+    execute(Confirmed(plan), &holds, &mut hold, &mut Idle)
+        .await
+        .unwrap();
+    let stored = holds
+        .find_hold(&Vec::from_iter(hold.claims()))
+        .await
+        .unwrap();
+    assert_eq!(stored.checkpoint(), Some(&interrupted));
 }

@@ -1,9 +1,9 @@
 //! `sampan volume convert`. The claim itself stays as it is.
 
-#[cfg(test)]
-mod model;
 mod runner;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 use sampan_client::ObjectKey;
 use sampan_message::Title;

@@ -3,12 +3,12 @@
 mod directories;
 mod earlier;
 mod generations;
-#[cfg(test)]
-mod model;
 mod objects;
 mod observe;
 mod run;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 use sampan_volumes_backup_core::plan::namespace::SavedNamespace;
 use sampan_volumes_backup_repository::config::Config;

@@ -152,7 +152,7 @@ mod tests {
 
     use super::*;
     use crate::parts::operation::Operation;
-    use crate::verbs::restore::model::dialog;
+    use crate::parts::operation::tests::harness::dialog;
 
     #[tokio::test]
     async fn a_record_that_cannot_be_written_is_tried_once_and_stops_nothing() {

@@ -1,7 +1,7 @@
 //! The steps of a removal. Pure.
 
 #[cfg(test)]
-pub(crate) mod model;
+mod tests;
 
 use sampan_volumes_backup_core::plan::namespace::SavedObject;
 use sampan_volumes_backup_core::plan::removal::space::Backups;

@@ -1,7 +1,7 @@
 //! The steps of an undo or a redo. Pure.
 
 #[cfg(test)]
-pub(crate) mod model;
+mod tests;
 
 use std::collections::BTreeSet;
 

@@ -1,12 +1,12 @@
 //! `sampan volume restore`, which `sampan app restore` uses too.
 
-#[cfg(test)]
-pub(crate) mod model;
 pub(crate) mod observe;
 mod pins;
 mod run;
 pub(crate) mod sizes;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 use anyhow::Context as _;
 use sampan_client::ObjectKey;

@@ -9,8 +9,6 @@
 
 pub mod legacy;
 #[cfg(test)]
-pub mod model;
-#[cfg(test)]
 pub(crate) mod tests;
 
 use serde::{Deserialize, Serialize};

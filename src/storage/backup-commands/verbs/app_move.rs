@@ -4,10 +4,10 @@
 
 mod checks;
 mod files;
-#[cfg(test)]
-pub(crate) mod model;
 mod runner;
 mod steps;
+#[cfg(test)]
+mod tests;
 mod workloads;
 
 use std::collections::BTreeSet;

@@ -152,13 +152,13 @@ pub(crate) fn loss<'a>(step: &MoveStep<'a>) -> Option<(&'a Volume, &'a Source)> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parts::operation::model::World;
+    use crate::parts::operation::tests::volume;
     use crate::parts::operation::{Checkpoint, Operation, Plan};
 
     #[test]
     fn a_replicated_volume_that_has_failed_back_is_moved_again() {
         let [before, after] = ["1", "2"].map(|version| {
-            let mut volume = World::new(&["db"], "a").volume("db");
+            let mut volume = volume("db", false);
             volume.object.metadata.resource_version = Some(version.to_owned());
             [volume]
         });

@@ -166,7 +166,7 @@ mod tests {
     fn a_file_that_was_written_anew_and_a_little_shorter_is_no_fresh_checkout() {
         let scratch = Scratch::create(&std::env::temp_dir(), "sampan-checkout").unwrap();
         let mut volume = crate::tests::volume("data");
-        volume.path.clone_from(&scratch.path);
+        volume.is_static = true;
         let mut copies = Copies::default();
         copies.snapshots.push(Snapshot {
             volume: volume.name.clone(),

@@ -399,7 +399,8 @@ mod tests {
     #[test]
     fn a_fresh_checkout_has_nothing_left_of_the_data() {
         let scratch = Scratch::create(&std::env::temp_dir(), "sampan-remains").unwrap();
-        let volume = volume_at(&scratch.path.join("data"), json!({}));
+        let mut volume = volume_at(&scratch.path.join("data"), json!({}));
+        volume.is_static = true;
         let hour = Duration::from_hours(1);
         let (earlier, later) = (SystemTime::now() - hour, SystemTime::now() + hour);
         assert_eq!(remains(&volume, None).unwrap(), Remains::Nothing(0));

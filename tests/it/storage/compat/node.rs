@@ -62,6 +62,10 @@ pub(super) fn assert_no_alarm(machine: &Machine) {
         if let Some(summary) = line.strip_prefix("problems: ") {
             return !["none", "none besides the findings above"].contains(&summary);
         }
+        // It is about the test's own image, which no release has stored.
+        if line.starts_with("backup: no backup has the image archives in ") {
+            return false;
+        }
         let signs = ["damaged", "unreadable", "behind", "FAILED", "unclaimed"];
         line.contains(&machine.data_dir) || signs.iter().any(|sign| line.contains(sign))
     };

@@ -403,6 +403,8 @@ fn newer_versions_are_named(machine: &Machine, registry: &Distribution) {
 
     machine.run("kubectl set image deployment/forge forge=registry.test/forge:1.25.10");
     assert_eq!(marks(), 0);
+    // The next step counts all requests to the registry's port.
+    machine.wait_for_rollouts();
 }
 
 /// Debian's registry has no rate limit, so a stub takes its port.

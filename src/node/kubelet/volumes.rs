@@ -33,7 +33,7 @@ mod users;
 
 use crate::context::Context;
 use crate::dirs::PodDirs;
-use crate::plugins::csi::volume::CsiVolume;
+use crate::plugins::csi::{self, volume::CsiVolume};
 use claim::ClaimTerms;
 use k8s_openapi::api::core::v1::Pod;
 use payload::Payload;
@@ -51,6 +51,8 @@ pub use resolve::{ResolvedVolumes, VolumeSources, resolve_all};
 pub(crate) const IMAGE: &str = "kubernetes.io~image";
 const EMPTY_DIR: &str = "kubernetes.io~empty-dir";
 const LOCAL: &str = "kubernetes.io~local-volume";
+/// The markers of `ReadWriteOncePod` volumes.
+const EXCLUSIVE: &str = "exclusive";
 
 /// How to set up one volume.
 #[derive(Debug, Clone, PartialEq)]
@@ -244,7 +246,7 @@ fn reserve(pod: &Pod, dirs: &PodDirs, name: &str, terms: &ClaimTerms) -> Result<
     let Some(volume) = &terms.exclusive else {
         return Ok(());
     };
-    users::join(dirs, ("exclusive", name), volume, |is_shared| {
+    users::join(dirs, (EXCLUSIVE, name), volume, |is_shared| {
         if is_shared && !claim::has_run(pod) {
             let problem = "the volume is ReadWriteOncePod, and another Pod still uses it";
             return Err(Error::Source(problem.to_owned()));
@@ -447,7 +449,19 @@ pub(crate) fn make_dir(path: &Path, mode: u32) -> Result<(), Error> {
 
 /// Unmounts everything below the pod's directory and removes it. Blocking.
 pub fn release(dirs: &PodDirs) -> Result<(), Error> {
-    mount::unmount_below(&dirs.root).map_err(Error::file("cannot unmount below", &dirs.root))?;
+    release_except(dirs, &[])?;
+    remove(&dirs.root.join("volumes"))
+}
+
+/// Releases all volumes but those of CSI drivers, which only the driver may unmount. Blocking.
+pub fn release_all_but_csi(dirs: &PodDirs) -> Result<(), Error> {
+    let spared = [csi::PLUGIN, EXCLUSIVE].map(|kind| dirs.root.join("volumes").join(kind));
+    release_except(dirs, &spared)
+}
+
+fn release_except(dirs: &PodDirs, spared: &[PathBuf]) -> Result<(), Error> {
+    mount::unmount_below_except(&dirs.root, spared)
+        .map_err(Error::file("cannot unmount below", &dirs.root))?;
     // A helper that was killed may complete its mount even now. rmdir then fails, where a recursive
     // removal would go in.
     for plugin in helper::PLUGINS {
@@ -455,11 +469,12 @@ pub fn release(dirs: &PodDirs) -> Result<(), Error> {
             std::fs::remove_dir(&point).map_err(Error::file("cannot remove", &point))?;
         }
     }
-    for part in ["volumes", "volume-subpaths"] {
-        let path = dirs.root.join(part);
-        remove(&path)?;
+    for kind in disk::list(&dirs.root.join("volumes"))?.unwrap_or_default() {
+        if !spared.contains(&kind) {
+            remove(&kind)?;
+        }
     }
-    Ok(())
+    remove(&dirs.root.join("volume-subpaths"))
 }
 
 /// Removes a directory, unless anything is mounted in it: that data is not ours.

@@ -15,7 +15,7 @@ use crate::support::{attempt, eventually, run};
 
 type Calls = Arc<Mutex<Vec<String>>>;
 
-/// Its volumes are directories below `data`, which it binds.
+/// Its volumes are directories below `data`, which it binds. It does not unmount one that has the file `stuck`.
 pub(crate) fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls {
     let (calls, endpoint) = (Calls::default(), root.join("plugins/csi.sock"));
     let noted = Arc::clone(&calls);
@@ -66,7 +66,9 @@ pub(crate) fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls
                 String::new()
             }
             "UnpublishVolume" | "UnstageVolume" => {
-                let _was_mounted = attempt(Command::new("umount").arg(text(request, 2)));
+                if !data.join(id).join("stuck").exists() {
+                    let _was_mounted = attempt(Command::new("umount").arg(text(request, 2)));
+                }
                 String::new()
             }
             _ => String::new(),
@@ -303,6 +305,41 @@ fn csi_volumes_and_devices_survive_a_kill_of_the_node() {
         std::fs::read_to_string(data.join("vol/data")).unwrap(),
         "kept\n"
     );
+
+    a_stuck_volume_holds_no_other(&node, &root);
+}
+
+/// The mount points below a directory.
+fn mounts_below(directory: &Path) -> Vec<PathBuf> {
+    let directory = directory.canonicalize().unwrap();
+    let mounts = sampan_util::mountinfo::read().unwrap().into_iter();
+    let points = mounts.map(|mount| mount.mount_point);
+    points
+        .filter(|point| point.starts_with(&directory) && *point != directory)
+        .collect()
+}
+
+fn a_stuck_volume_holds_no_other(node: &Node, root: &Path) {
+    node.server.apply(&format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: stuck}}, spec: {{terminationGracePeriodSeconds: 1, \
+         volumes: [{{name: a, csi: {{driver: disk.test}}}}, {{name: b, csi: {{driver: disk.test}}}}, {{name: c, secret: {{secretName: key}}}}], \
+         containers: [{{name: main, image: '{IMAGE}', command: [sleep, '999'], \
+         volumeMounts: [{{name: a, mountPath: /a}}, {{name: b, mountPath: /b}}, {{name: c, mountPath: /c}}]}}]}}}}"
+    ));
+    in_pod(node, "stuck", "touch /a/stuck");
+    let uid = run(&mut node
+        .server
+        .kubectl("get pod stuck -o jsonpath={.metadata.uid}"));
+    run(&mut node.server.kubectl("delete pod stuck --wait=false"));
+    let stuck = eventually("only the stuck volume is mounted", || {
+        match &mounts_below(&root.join("pods").join(&uid))[..] {
+            [only] if only.ends_with("a/mount") => Ok(only.clone()),
+            others => Err(format!("{others:?}")),
+        }
+    });
+
+    std::fs::remove_file(stuck.join("stuck")).unwrap();
+    until_is(node, "pods", "{.items}", "[]");
 }
 
 #[test]

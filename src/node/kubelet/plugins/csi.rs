@@ -7,27 +7,28 @@
 mod api;
 mod record;
 pub mod registration;
+mod teardown;
 mod tokens;
 pub mod volume;
 
-use super::{KeyedLocks, PluginClient};
+use super::{KeyedLocks, Message, PluginClient};
 use crate::dirs::{Dirs, PodDirs};
 use crate::pod;
 use crate::volumes::token::Tokens;
 use crate::volumes::{self, VolumeSetup, mount, resolve};
-use api::{VolumeAtPath, capability};
+use api::capability;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, SecretReference};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
-use record::VolumeRecord;
+pub(crate) use record::PLUGIN;
+use record::{MountStep, VolumeRecord};
 use sampan_client::{Client, Patch, Recorder};
 use sampan_reasons::kubelet::{MOUNT_FAILED, TOKEN_FAILED};
-use sampan_util::task;
+use sampan_util::disk;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
@@ -188,6 +189,7 @@ impl CsiManager {
         let is_persistent = volume.claim.is_some();
         let is_staged = is_persistent && capabilities.contains(&capability::STAGE_UNSTAGE_VOLUME);
         let mut record = VolumeRecord {
+            reached: self.reached(file),
             is_attached: is_persistent && spec.attach_required != Some(false),
             takes_fs_group: volume.takes_fs_group(&spec, &capabilities),
             ..VolumeRecord::new(pod::uid(pod), volume, is_staged)
@@ -215,7 +217,8 @@ impl CsiManager {
                 secrets: self.secrets(source.node_stage_secret_ref.as_ref()).await?,
                 volume_context: source.volume_attributes.clone().unwrap_or_default(),
             };
-            driver.call::<()>("NodeStageVolume", request).await?;
+            self.mount_step(&driver, MountStep::Stage, request, file, &mut record)
+                .await?;
         }
         let request = self
             .publish_request(pod, &record, volume, &spec, tokens)
@@ -225,7 +228,8 @@ impl CsiManager {
             volume_capability,
             ..request
         };
-        driver.call::<()>("NodePublishVolume", request).await?;
+        self.mount_step(&driver, MountStep::Publish, request, file, &mut record)
+            .await?;
         // A Pod must not write into the empty directory below a mount that only the driver's container sees.
         let target = self.dirs.resolve(&record.target);
         if !volume.is_block
@@ -240,6 +244,45 @@ impl CsiManager {
         record.is_published = true;
         self.save(file, &record)?;
         Ok(record)
+    }
+
+    /// How far earlier attempts have got. A record that cannot be read may be that of a published volume.
+    fn reached(&self, file: &Path) -> MountStep {
+        match self.records().get(file) {
+            Some(record) => record.reached,
+            None if matches!(disk::exists(file), Ok(false)) => MountStep::None,
+            None => MountStep::Publish,
+        }
+    }
+
+    /// Stages or publishes. The step is recorded before the call, and taken back if the driver refuses it.
+    async fn mount_step(
+        &self,
+        driver: &PluginClient,
+        step: MountStep,
+        request: impl Message,
+        file: &Path,
+        record: &mut VolumeRecord,
+    ) -> Result<(), String> {
+        let before = record.reached;
+        if before < step {
+            record.reached = step;
+            self.save(file, record)?;
+        }
+
+        let method = if step == MountStep::Stage {
+            "NodeStageVolume"
+        } else {
+            "NodePublishVolume"
+        };
+        let Err(status) = driver.try_call::<()>(method, request).await else {
+            return Ok(());
+        };
+        if before < step && record::is_refusal(&status) {
+            record.reached = before;
+            self.save(file, record)?;
+        }
+        Err(super::describe_failure(method, &status))
     }
 
     /// Lets a driver with `requiresRepublish` refresh the content of a mounted volume, such as a rotated secret.
@@ -429,59 +472,6 @@ impl CsiManager {
             .normal(pod, "FileSystemResizeSuccessful", message);
         Ok(())
     }
-
-    /// Unpublishes all volumes of a Pod, and unstages those that no other Pod uses.
-    pub async fn tear_down(&self, dirs: &PodDirs) -> Result<(), String> {
-        let mut own = self.records().clone();
-        own.retain(|file, _| file.starts_with(&dirs.root));
-        if !own.is_empty() {
-            // Binds of subPaths would keep the file system busy.
-            let subpaths = dirs.root.join("volume-subpaths");
-            let unmounted = task::spawn_blocking(move || mount::unmount_below(&subpaths)).await;
-            unmounted
-                .unwrap_or_else(|error| Err(io::Error::other(error)))
-                .map_err(|error| error.to_string())?;
-        }
-        for (file, record) in own {
-            let _lock = self.locks.lock(&record.volume_handle).await;
-            let driver = self.driver(&record.driver_name).await?;
-            self.undo(&driver, "NodeUnpublishVolume", &record, &record.target)
-                .await?;
-            let is_shared = self
-                .records()
-                .iter()
-                .any(|(other, of)| *other != file && of.staging == record.staging);
-            if let Some(staging) = record.staging.as_deref().filter(|_| !is_shared) {
-                self.undo(&driver, "NodeUnstageVolume", &record, staging)
-                    .await?;
-            }
-            remove_mount_point(&file)?;
-            self.records().remove(&file);
-            self.nudge.notify_one();
-        }
-        Ok(())
-    }
-
-    /// Has the driver unmount `path`, and removes it.
-    async fn undo(
-        &self,
-        driver: &PluginClient,
-        method: &str,
-        record: &VolumeRecord,
-        path: &Path,
-    ) -> Result<(), String> {
-        let request = VolumeAtPath {
-            volume_id: record.volume_handle.clone(),
-            path: self.public(Some(path)),
-        };
-        match driver.try_call::<()>(method, request).await {
-            Err(status) if !record.has_nothing_to_undo(status.code()) => {
-                Err(super::describe_failure(method, &status))
-            }
-            // This fails if something is mounted after all.
-            _ => remove_mount_point(&self.dirs.resolve(path)),
-        }
-    }
 }
 
 async fn capabilities(driver: &PluginClient) -> Result<Vec<i32>, String> {
@@ -491,22 +481,4 @@ async fn capabilities(driver: &PluginClient) -> Result<Vec<i32>, String> {
         .into_iter()
         .filter_map(|one| Some(one.rpc?.value))
         .collect())
-}
-
-/// Removes an empty directory or a file, and its parent if that is empty then. Never recursive:
-/// whatever the driver has left there may be the volume's data.
-fn remove_mount_point(path: &Path) -> Result<(), String> {
-    let removed = match fs::remove_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => fs::remove_file(path),
-        removed => removed,
-    };
-    match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(format!("cannot remove {}: {error}", path.display()))
-        }
-        _ => {
-            let _in_use = path.parent().map(fs::remove_dir);
-            Ok(())
-        }
-    }
 }

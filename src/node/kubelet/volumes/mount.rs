@@ -177,10 +177,16 @@ pub fn ensure_shared(path: &Path) -> io::Result<bool> {
 
 /// Unmounts everything below `root`, the deepest first; not `root` itself.
 pub fn unmount_below(root: &Path) -> io::Result<()> {
+    unmount_below_except(root, &[])
+}
+
+/// Like [`unmount_below`], but leaves the mounts in the directories `spared`.
+pub fn unmount_below_except(root: &Path, spared: &[PathBuf]) -> io::Result<()> {
     let mut points: Vec<PathBuf> = mountinfo::read()?
         .into_iter()
         .map(|row| row.mount_point)
         .filter(|point| point.starts_with(root) && point != root)
+        .filter(|point| !spared.iter().any(|directory| point.starts_with(directory)))
         .collect();
 
     // The mounts below the bind of a `subPath` are the host's disks.

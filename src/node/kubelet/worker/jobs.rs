@@ -623,17 +623,18 @@ impl JobContext {
             return JobResult::Released(false);
         }
         self.context.devices.release(&uid, &dirs).await;
-        if let Err(problem) = self.context.csi.tear_down(&dirs).await {
-            self.warn(
-                "FailedUnMount",
-                format!("UnmountVolume.TearDown failed: {problem}"),
-            );
-            pause(failures).await;
-            return JobResult::Released(false);
-        }
-        if let Err(error) = self.context.dra.unprepare(&self.pod, &dirs).await {
+        let is_unpublished = Box::pin(self.tear_down_csi()).await;
+        let unprepared = self.context.dra.unprepare(&self.pod, &dirs).await;
+        if let Err(error) = &unprepared {
             let message = format!("Failed to unprepare dynamic resources: {error}");
             self.warn("FailedUnprepareDynamicResources", message);
+        }
+        if !is_unpublished || unprepared.is_err() {
+            // A driver may fail for days, and must not keep Secrets and network shares mounted meanwhile.
+            let others = self.disk.run(move || volumes::release_all_but_csi(&dirs));
+            if let Some(Err(error)) = others.await {
+                tracing::warn!(pod = %pod::describe(&self.pod), %error, "failed to release a pod's files");
+            }
             pause(failures).await;
             return JobResult::Released(false);
         }
@@ -655,6 +656,16 @@ impl JobContext {
                 JobResult::Released(false)
             }
         }
+    }
+
+    /// Returns whether all CSI volumes are gone. Each failure gets an event.
+    async fn tear_down_csi(&self) -> bool {
+        let result = self.context.csi.tear_down(&self.dirs).await;
+        for error in result.as_ref().err().into_iter().flatten() {
+            let message = format!("UnmountVolume.TearDown failed: {error}");
+            self.warn("FailedUnMount", message);
+        }
+        result.is_ok()
     }
 
     /// Deletes the Pod with a uid precondition. If it has been replaced, the watch reports that,

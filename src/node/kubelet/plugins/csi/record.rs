@@ -8,13 +8,39 @@ use crate::dirs::PodDirs;
 use crate::plugins::PLUGINS;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
+use std::error::Error as _;
 use std::path::{Path, PathBuf};
-use tonic::Code;
+use tonic::{Code, Status};
 
-const PLUGIN: &str = "kubernetes.io~csi";
+pub const PLUGIN: &str = "kubernetes.io~csi";
 const FILE: &str = "vol_data.json";
 /// The only format so far, which a record does not state.
 const FORMAT: u64 = 1;
+
+/// The driver calls that mount a volume, in their order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum MountStep {
+    None,
+    Stage,
+    /// Assumed for a record that does not say.
+    #[default]
+    Publish,
+}
+
+/// Whether a failed call has certainly ended. After a timeout or a lost connection, the driver may still mount the volume.
+pub fn is_refusal(status: &Status) -> bool {
+    let may_go_on = matches!(
+        status.code(),
+        Code::Cancelled
+            | Code::DeadlineExceeded
+            | Code::Unavailable
+            | Code::ResourceExhausted
+            | Code::Aborted
+    );
+    // Only an error of the transport has a source.
+    !may_go_on && status.source().is_none()
+}
 
 /// Paths are upstream's, relative to the kubelet's root directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +53,9 @@ pub struct VolumeRecord {
     pub is_attached: bool,
     pub takes_fs_group: bool,
     pub is_published: bool,
+    /// The last step that the driver may have carried out, and that teardown must therefore undo.
+    #[serde(default)]
+    pub reached: MountStep,
 }
 
 impl VolumeRecord {
@@ -59,6 +88,7 @@ impl VolumeRecord {
             is_attached: false,
             takes_fs_group: false,
             is_published: false,
+            reached: MountStep::None,
         }
     }
 
@@ -73,6 +103,11 @@ impl VolumeRecord {
     /// Whether a driver's error at teardown means that it has never known the volume, as one with a wrong handle.
     pub fn has_nothing_to_undo(&self, error: Code) -> bool {
         !self.is_published && matches!(error, Code::NotFound | Code::InvalidArgument)
+    }
+
+    /// Whether this record's Pod may use the staging mount of `other`, and will unstage it if it is the last.
+    pub fn holds_staging_of(&self, other: &Self) -> bool {
+        self.reached >= MountStep::Stage && self.staging == other.staging
     }
 
     pub fn save(&self, path: &Path) -> Result<(), disk::Error> {
@@ -114,5 +149,34 @@ mod tests {
         assert!(!record.has_nothing_to_undo(Code::Aborted));
         record.is_published = true;
         assert!(!record.has_nothing_to_undo(Code::NotFound));
+    }
+
+    #[test]
+    fn a_pod_that_has_not_staged_a_volume_leaves_the_unstaging_to_others() {
+        let leaving = VolumeRecord::new("leaving", &CsiVolume::default(), true);
+        let mut waiting = VolumeRecord::new("waiting", &CsiVolume::default(), true);
+        assert!(!waiting.holds_staging_of(&leaving));
+        waiting.reached = MountStep::Stage;
+        assert!(waiting.holds_staging_of(&leaving));
+    }
+
+    #[test]
+    fn a_record_without_a_step_counts_as_published() {
+        let json = r#"{"driverName": "d", "volumeHandle": "v", "target": "t", "isAttached": true,
+            "takesFsGroup": false, "isPublished": false}"#;
+        let record = serde_json::from_str::<VolumeRecord>(json).ok();
+        assert_eq!(
+            record.map(|record| record.reached),
+            Some(MountStep::Publish)
+        );
+    }
+
+    #[test]
+    fn only_a_final_response_of_the_driver_is_a_refusal() {
+        assert!(is_refusal(&Status::internal("mount failed")));
+        assert!(!is_refusal(&Status::deadline_exceeded("")));
+        assert!(!is_refusal(&Status::aborted("an operation is pending")));
+        let lost = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
+        assert!(!is_refusal(&Status::from_error(Box::new(lost))));
     }
 }

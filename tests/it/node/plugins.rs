@@ -16,6 +16,7 @@ use crate::support::{attempt, eventually, run};
 type Calls = Arc<Mutex<Vec<String>>>;
 
 /// Its volumes are directories below `data`, which it binds. It does not unmount one that has the file `stuck`.
+/// The file `slow` in a volume makes its staging wait: the driver renames it to `staging`, and goes on once that is removed.
 pub(crate) fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls {
     let (calls, endpoint) = (Calls::default(), root.join("plugins/csi.sock"));
     let noted = Arc::clone(&calls);
@@ -46,6 +47,14 @@ pub(crate) fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls
             // STAGE_UNSTAGE_VOLUME and EXPAND_VOLUME.
             "GetCapabilities" => return [1, 3].map(|kind| field(1, field(1, [8, kind]))).concat(),
             "StageVolume" => {
+                let staging = data.join(id).join("staging");
+                if std::fs::rename(data.join(id).join("slow"), &staging).is_ok() {
+                    tokio::task::block_in_place(|| {
+                        eventually("the staging may end", || {
+                            (!staging.exists()).then_some(()).ok_or_else(String::new)
+                        });
+                    });
+                }
                 bind(&data.join(id), text(request, 3));
                 format!(
                     " lun={} key={}",
@@ -306,7 +315,42 @@ fn csi_volumes_and_devices_survive_a_kill_of_the_node() {
         "kept\n"
     );
 
+    a_deletion_waits_for_a_slow_stage(&node, &root, &data.join("vol"), &calls);
     a_stuck_volume_holds_no_other(&node, &root);
+}
+
+fn a_deletion_waits_for_a_slow_stage(node: &Node, root: &Path, volume: &Path, calls: &Calls) {
+    calls.lock().unwrap().clear();
+    std::fs::write(volume.join("slow"), "").unwrap();
+    node.server
+        .apply(&pod("slow", "persistentVolumeClaim: {claimName: disk}"));
+    let attachment = eventually("a VolumeAttachment", || {
+        let name = "get volumeattachments -o jsonpath={.items[0].metadata.name}";
+        attempt(&mut node.server.kubectl(name))
+    });
+    let patch = format!("patch volumeattachment/{attachment} --subresource=status --type=merge -p");
+    run(node
+        .server
+        .kubectl(&patch)
+        .arg(r#"{"status": {"attached": true}}"#));
+    let staging = volume.join("staging");
+    eventually("the driver stages", || {
+        staging.exists().then_some(()).ok_or_else(String::new)
+    });
+
+    run(&mut node
+        .server
+        .kubectl("delete pod slow --grace-period=1 --wait=false"));
+    // Time for a teardown that does not wait.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    std::fs::remove_file(staging).unwrap();
+    until_is(node, "pods", "{.items}", "[]");
+    until_is(node, "node/n", "{.status.volumesInUse}", "");
+    assert_eq!(
+        *calls.lock().unwrap(),
+        ["StageVolume vol lun= key=open", "UnstageVolume vol"]
+    );
+    assert_eq!(mounts_below(&root.join("plugins")), [] as [PathBuf; 0]);
 }
 
 /// The mount points below a directory.

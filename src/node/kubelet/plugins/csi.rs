@@ -5,6 +5,7 @@
 //! per volume and concurrent across volumes.
 
 mod api;
+mod lock;
 mod record;
 pub mod registration;
 mod teardown;
@@ -19,6 +20,7 @@ use crate::volumes::{self, VolumeSetup, mount, resolve};
 use api::capability;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, SecretReference};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
+use lock::VolumeLock;
 pub(crate) use record::PLUGIN;
 use record::{MountStep, VolumeRecord};
 use sampan_client::{Client, Patch, Recorder};
@@ -124,7 +126,7 @@ impl CsiManager {
         volume: &CsiVolume,
         tokens: &mut Tokens,
     ) -> Result<VolumeSetup, String> {
-        let _lock = self.locks.lock(&volume.source.volume_handle).await;
+        let lock = VolumeLock::acquire(&self.locks, &volume.source.volume_handle).await;
         let file = VolumeRecord::path(dirs, volume);
         // The record survives a reboot, the mount does not.
         let is_mounted = |record: &VolumeRecord| {
@@ -134,7 +136,7 @@ impl CsiManager {
         let record = match known.filter(|record| record.is_published && is_mounted(record)) {
             Some(record) => {
                 // The content that was published before stays usable.
-                if let Err(problem) = self.republish(pod, &record, volume, tokens).await {
+                if let Err(problem) = self.republish(&lock, pod, &record, volume, tokens).await {
                     self.recorder.warning(
                         pod,
                         "FailedMount",
@@ -149,10 +151,10 @@ impl CsiManager {
                     volumes::forget_fs_group(dirs, &volume.name)
                         .map_err(|error| error.to_string())?;
                 }
-                self.publish(pod, &file, volume, tokens).await?
+                self.publish(&lock, pod, &file, volume, tokens).await?
             }
         };
-        if let Err(problem) = self.expand(pod, &record, volume).await {
+        if let Err(problem) = self.expand(&lock, pod, &record, volume).await {
             let message = format!(
                 "NodeExpandVolume failed for volume {:?}: {problem}",
                 volume.name
@@ -173,6 +175,7 @@ impl CsiManager {
 
     async fn publish(
         &self,
+        lock: &VolumeLock,
         pod: &Pod,
         file: &Path,
         volume: &CsiVolume,
@@ -217,7 +220,7 @@ impl CsiManager {
                 secrets: self.secrets(source.node_stage_secret_ref.as_ref()).await?,
                 volume_context: source.volume_attributes.clone().unwrap_or_default(),
             };
-            self.mount_step(&driver, MountStep::Stage, request, file, &mut record)
+            self.mount_step(lock, &driver, MountStep::Stage, request, file, &mut record)
                 .await?;
         }
         let request = self
@@ -228,8 +231,15 @@ impl CsiManager {
             volume_capability,
             ..request
         };
-        self.mount_step(&driver, MountStep::Publish, request, file, &mut record)
-            .await?;
+        self.mount_step(
+            lock,
+            &driver,
+            MountStep::Publish,
+            request,
+            file,
+            &mut record,
+        )
+        .await?;
         // A Pod must not write into the empty directory below a mount that only the driver's container sees.
         let target = self.dirs.resolve(&record.target);
         if !volume.is_block
@@ -258,6 +268,7 @@ impl CsiManager {
     /// Stages or publishes. The step is recorded before the call, and taken back if the driver refuses it.
     async fn mount_step(
         &self,
+        lock: &VolumeLock,
         driver: &PluginClient,
         step: MountStep,
         request: impl Message,
@@ -275,7 +286,7 @@ impl CsiManager {
         } else {
             "NodePublishVolume"
         };
-        let Err(status) = driver.try_call::<()>(method, request).await else {
+        let Err(status) = lock.call(driver, method, request).await else {
             return Ok(());
         };
         if before < step && record::is_refusal(&status) {
@@ -288,6 +299,7 @@ impl CsiManager {
     /// Lets a driver with `requiresRepublish` refresh the content of a mounted volume, such as a rotated secret.
     async fn republish(
         &self,
+        lock: &VolumeLock,
         pod: &Pod,
         record: &VolumeRecord,
         volume: &CsiVolume,
@@ -321,7 +333,8 @@ impl CsiManager {
                 .publish_request(pod, record, volume, &spec, tokens)
                 .await?
         };
-        driver.call("NodePublishVolume", request).await
+        let published = lock.call(&driver, "NodePublishVolume", request).await;
+        published.map_err(|status| super::describe_failure("NodePublishVolume", &status))
     }
 
     /// Lacks the attachment's metadata and the capability, which staging needs too.
@@ -413,6 +426,7 @@ impl CsiManager {
 
     async fn expand(
         &self,
+        lock: &VolumeLock,
         pod: &Pod,
         record: &VolumeRecord,
         volume: &CsiVolume,
@@ -438,7 +452,8 @@ impl CsiManager {
                 .secrets(volume.source.node_expand_secret_ref.as_ref())
                 .await?,
         };
-        driver.call::<()>("NodeExpandVolume", request).await?;
+        let expanded = lock.call(&driver, "NodeExpandVolume", request).await;
+        expanded.map_err(|status| super::describe_failure("NodeExpandVolume", &status))?;
         let mut conditions = claim
             .status
             .clone()

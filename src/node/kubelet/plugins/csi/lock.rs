@@ -1,0 +1,38 @@
+//! Holds a volume's lock until the driver has responded, even if the caller is cancelled.
+
+use std::sync::Arc;
+
+use sampan_util::task;
+use tokio::sync::OwnedMutexGuard;
+use tonic::Status;
+
+use crate::plugins::{KeyedLocks, Message, PluginClient};
+
+/// The exclusive right to call the driver about one volume.
+pub(super) struct VolumeLock(Arc<OwnedMutexGuard<()>>);
+
+impl VolumeLock {
+    pub(super) async fn acquire(locks: &KeyedLocks, volume_handle: &str) -> Self {
+        Self(Arc::new(locks.lock(volume_handle).await))
+    }
+
+    /// Calls the driver in a task that shares the lock.
+    ///
+    /// A Pod that stops cancels its setup, but drivers finish a mount that they have begun. Teardown must come after
+    /// that, or it finds nothing to unmount and the mount stays.
+    pub(super) async fn call(
+        &self,
+        driver: &PluginClient,
+        method: &'static str,
+        request: impl Message,
+    ) -> Result<(), Status> {
+        let guard = Arc::clone(&self.0);
+        let driver = driver.clone();
+        let call = task::spawn("csi-call", async move {
+            let _guard = guard;
+            driver.try_call::<()>(method, request).await
+        });
+        let response = call.await.ok().flatten();
+        response.unwrap_or_else(|| Err(Status::cancelled("the call was interrupted")))
+    }
+}

@@ -21,12 +21,12 @@ use crate::plan::Verdict;
 use crate::retained;
 use crate::settings::Settings;
 use crate::state::{ContainerRun, RunState};
-use crate::{log_rotation, pod, qos};
+use crate::{log_rotation, pod, qos, volumes};
 use k8s_openapi::api::core::v1::Pod;
 use rank::Consumer;
 use sampan_cri::runtime::v1::RemoveContainerRequest;
 use sampan_util::file_system::share_disk;
-use sampan_util::{Shutdown, task};
+use sampan_util::{Shutdown, disk, task};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,7 +133,7 @@ impl EvictionManager {
         breach
     }
 
-    /// Removes dead containers with their logs, then unused images; true if there were any.
+    /// Removes dead containers with their logs, and the logs of evicted Pods, then unused images; true if there were any.
     async fn reclaim(&self) -> bool {
         let mut has_removed = false;
         for view in self.views.all() {
@@ -150,18 +150,40 @@ impl EvictionManager {
                 {
                     continue;
                 }
-                if let Some(links) = &self.context.log_links {
-                    links.remove(&view.pod, &dead.name, &dead.id);
+                // An evicted Pod's logs go in a later round, and only if its layers were not enough.
+                if !is_evicted(&view) {
+                    if let Some(links) = &self.context.log_links {
+                        links.remove(&view.pod, &dead.name, &dead.id);
+                    }
+                    let log = view.logs.join(log_path(&dead.name, dead.restart_count));
+                    retained::save_logs(&self.context, log).await;
+                    log_rotation::remove(&view.logs, &dead.name, dead.restart_count).await;
                 }
-                let log = view.logs.join(log_path(&dead.name, dead.restart_count));
-                retained::save_logs(&self.context, log).await;
-                log_rotation::remove(&view.logs, &dead.name, dead.restart_count).await;
                 self.notes
                     .send(ManagerMessage::Changed(pod::uid(&view.pod).to_owned()));
                 has_removed = true;
             }
+            if has_only_logs(&view) {
+                has_removed |= self.remove_logs(view).await;
+            }
         }
         self.images.remove_unused().await > 0 || has_removed
+    }
+
+    /// Removes all logs of a Pod; true if there were any.
+    async fn remove_logs(&self, view: PodView) -> bool {
+        if !disk::exists(&view.logs).unwrap_or(false) {
+            return false;
+        }
+        retained::save_logs(&self.context, view.logs.clone()).await;
+        let links = self.context.log_links.clone();
+        let removed = task::spawn_blocking(move || {
+            if let Some(links) = links {
+                links.remove_all(&view.pod);
+            }
+            volumes::remove(&view.logs)
+        });
+        matches!(removed.await, Ok(Ok(())))
     }
 
     /// False if no Pod can be evicted.
@@ -251,14 +273,22 @@ fn dead_containers(view: &PodView) -> impl Iterator<Item = &ContainerRun> {
             .is_some_and(|newest| newest.id == run.id)
     };
     // Until the API has the final phase, a restarted agent would run a finished Pod again.
-    let is_over = pod::is_terminal_phase(pod::phase(&view.pod))
-        || view.status.reason.as_deref() == Some(rank::EVICTED);
+    let is_over = pod::is_terminal_phase(pod::phase(&view.pod)) || is_evicted(view);
     let exited = view
         .runtime
         .instances
         .iter()
         .filter(|run| run.state == RunState::Exited);
     exited.filter(move |run| is_over || !is_newest(run))
+}
+
+/// Whether the Pod was evicted, and its worker has removed its containers.
+fn has_only_logs(view: &PodView) -> bool {
+    view.is_released && view.runtime.instances.is_empty() && is_evicted(view)
+}
+
+fn is_evicted(view: &PodView) -> bool {
+    view.status.reason.as_deref() == Some(rank::EVICTED)
 }
 
 #[cfg(test)]
@@ -289,5 +319,10 @@ mod tests {
         assert_eq!(dead(&view), ["a-0"]);
         view.status.reason = Some(rank::EVICTED.to_owned());
         assert_eq!(dead(&view), ["b-0", "a-0"]);
+
+        view.is_released = true;
+        assert!(!has_only_logs(&view));
+        view.runtime.instances.clear();
+        assert!(has_only_logs(&view));
     }
 }

@@ -176,6 +176,18 @@ impl World {
         self
     }
 
+    pub(crate) fn evicted(mut self) -> Self {
+        self.verdict = Some(Verdict {
+            reason: crate::eviction::rank::EVICTED.into(),
+            message: String::new(),
+            refused: false,
+            grace: None,
+            is_disruption: false,
+        });
+        self.stopping_since = Some(at(90));
+        self
+    }
+
     pub(crate) fn observed(&self) -> Observed<'_> {
         Observed {
             pod: &self.pod,

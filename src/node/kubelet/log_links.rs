@@ -64,12 +64,23 @@ impl LogLinks {
         let _gone = fs::remove_file(self.folder.join(link_name(pod, container, id)));
     }
 
+    /// Removes the links to all logs of a Pod, also those of runs that the runtime no longer has. Best effort.
+    pub fn remove_all(&self, pod: &Pod) {
+        let logs = self.shown.join(Dirs::log_name(pod));
+        self.remove_where(|target| target.starts_with(&logs));
+    }
+
     fn sweep(&self) {
+        self.remove_where(|target| {
+            let log = target.strip_prefix(&self.shown).ok();
+            !log.is_some_and(|log| self.logs.join(log).exists())
+        });
+    }
+
+    fn remove_where(&self, is_obsolete: impl Fn(&Path) -> bool) {
         let links = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         for link in links.map(|entry| entry.path()) {
-            let target = fs::read_link(&link).unwrap_or_default();
-            let log = target.strip_prefix(&self.shown).ok();
-            if !log.is_some_and(|log| self.logs.join(log).exists()) {
+            if is_obsolete(&fs::read_link(&link).unwrap_or_default()) {
                 let _gone = fs::remove_file(link);
             }
         }
@@ -186,6 +197,10 @@ mod tests {
         assert_eq!(names(&dirs.log_links), ["web_apps_main-new.log"]);
         links.remove(&pod("web"), "main", "new");
         assert!(names(&root.join("containers")).is_empty());
+        links.add(&pod("web"), "main", "freed", 2).unwrap();
+        links.add(&pod("db"), "main", "other", 0).unwrap();
+        links.remove_all(&pod("web"));
+        assert_eq!(names(&dirs.log_links), ["db_apps_main-other.log"]);
 
         // A second node of the machine, and one that comes after both.
         let other = Dirs::new(&root.join("other"));

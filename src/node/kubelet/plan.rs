@@ -167,6 +167,8 @@ pub enum Action {
     Resize(Vec<String>),
     StopSandbox(String),
     RemoveContainer(String),
+    /// Remove a run of an evicted pod with its writable layer, but not its log.
+    FreeContainer(String),
     /// Remove the run that triggered `RestartAllContainers`, which counts as a restart of its
     /// container.
     RestartAll(String),
@@ -193,6 +195,7 @@ impl fmt::Display for Action {
             Self::Resize(names) => write!(f, "resize {}", names.join(",")),
             Self::StopSandbox(id) => write!(f, "stop sandbox {id}"),
             Self::RemoveContainer(id) => write!(f, "remove container {id}"),
+            Self::FreeContainer(id) => write!(f, "free container {id}"),
             Self::RemoveSandbox(id) => write!(f, "remove sandbox {id}"),
             Self::RestartAll(_) => write!(f, "restart all"),
             Self::Release => write!(f, "release"),

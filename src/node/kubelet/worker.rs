@@ -683,6 +683,11 @@ impl Worker {
                 self.spawn(scope.stop_sandbox(id, failures));
             }
             Action::RemoveContainer(id) => self.remove_container(scope, id),
+            Action::FreeContainer(id) => {
+                self.memory.busy.removing.insert(id.clone());
+                let failures = self.memory.end_failures_of(&id);
+                self.spawn(scope.free_container(id, failures));
+            }
             Action::RestartAll(id) => {
                 let name = self.memory.instance(&id).map(|run| run.name.clone());
                 self.memory.record_restarts(name.as_slice(), now);

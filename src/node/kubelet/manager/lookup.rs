@@ -2,6 +2,7 @@
 
 use super::{PodView, PodViews};
 use crate::config::container::log_path;
+use crate::eviction::rank::EVICTED;
 use crate::lookup::{ContainerRef, Lookup, LookupError, MountedClaims, NodeCounts, SandboxRef};
 use crate::pod;
 use crate::state::{ContainerRun, RunState};
@@ -53,6 +54,36 @@ impl PodView {
             .as_ref()?
             .split_once("://")?;
         self.runtime.instances.iter().find(|run| run.id == id)
+    }
+
+    /// The log of an evicted Pod's run that the runtime no longer has. The status still names the last two runs.
+    fn freed_log(&self, container: &str, previous: bool) -> Option<ContainerRef> {
+        let is_evicted = self.status.reason.as_deref() == Some(EVICTED);
+        let row = self.status_of(container).filter(|_| is_evicted)?;
+        let count = row.restart_count.unsigned_abs();
+        let runs = [
+            (&row.state, Some(count)),
+            (&row.last_state, count.checked_sub(1)),
+        ];
+        // A run that was created and never started has no ID in its state, and no log.
+        let mut candidates = runs.into_iter().skip(usize::from(previous));
+        let (id, count) = candidates.find_map(|(state, count)| {
+            let ended = state.as_ref()?.terminated.as_ref()?;
+            let (_, id) = ended.container_id.as_ref()?.split_once("://")?;
+            Some((id, count?))
+        })?;
+
+        // Disk pressure removes these logs too.
+        let log = self.logs.join(log_path(container, count));
+        log.exists().then(|| ContainerRef {
+            pod: self.pod_with_status(),
+            sandbox_id: String::new(),
+            container_id: id.to_owned(),
+            running: false,
+            log_path: log,
+            tty: false,
+            stdin: false,
+        })
     }
 
     /// Why there is no log, in upstream's words.
@@ -226,7 +257,9 @@ impl Lookup for PodViews {
                 .find(|run| run.state != RunState::Created)
         };
         let reference = run.map(|instance| view.reference(instance));
-        reference.ok_or_else(|| view.no_log(container, previous))
+        reference
+            .or_else(|| view.freed_log(container, previous))
+            .ok_or_else(|| view.no_log(container, previous))
     }
 }
 
@@ -269,5 +302,38 @@ mod tests {
             previous(&world.run("a", RunState::Running, 0)).unwrap(),
             "a-1"
         );
+    }
+
+    #[test]
+    fn an_evicted_pod_has_its_logs_without_its_containers() {
+        let logs = std::env::temp_dir().join(format!("sampan-freed-{}", rand::random::<u64>()));
+        std::fs::create_dir_all(logs.join("a")).unwrap();
+        for log in ["a/0.log", "a/1.log"] {
+            std::fs::write(logs.join(log), "").unwrap();
+        }
+        let world = World::new(json!({"containers": [{"name": "a"}]}))
+            .run("a", RunState::Exited, 1)
+            .run("a", RunState::Exited, 137)
+            .evicted();
+        let views = PodViews::default();
+        let view = PodView {
+            pod: Arc::new(world.pod.clone()),
+            status: world.plan().status,
+            runtime: Default::default(),
+            logs: logs.clone(),
+            volumes: Default::default(),
+            is_released: true,
+        };
+        views.put("u-1", view);
+
+        let log = |previous| {
+            views
+                .log("default", "web", "a", previous)
+                .map(|run| run.log_path)
+        };
+        assert_eq!(log(false), Ok(logs.join("a/1.log")));
+        assert_eq!(log(true), Ok(logs.join("a/0.log")));
+        std::fs::remove_dir_all(&logs).unwrap();
+        assert!(matches!(log(false), Err(LookupError::NotAvailable(_))));
     }
 }

@@ -1,6 +1,7 @@
 //! Pod termination: why a pod stops, in which order, and the cleanup afterwards.
 
 use super::{Action, Observed, Plan, Verdict, VolumePhase};
+use crate::eviction::rank::EVICTED;
 use crate::pod::{self, ContainerKind};
 use crate::state::ContainerRun;
 use jiff::{SignedDuration, Timestamp};
@@ -99,6 +100,21 @@ pub(super) fn plan(observed: &Observed<'_>, plan: &mut Plan) {
         plan_purge(observed, plan);
     } else if pod::is_being_deleted(observed.pod) && observed.is_reported && !busy.deleting {
         plan.actions.push(Action::Delete);
+    } else if observed.is_reported && plan.status.reason.as_deref() == Some(EVICTED) {
+        free_containers(observed, plan);
+    }
+}
+
+/// Gives back the disk space of an evicted pod, whose object may stay for long. The reported status outlasts the runs.
+fn free_containers(observed: &Observed<'_>, plan: &mut Plan) {
+    let runtime = observed.runtime;
+    for run in &runtime.instances {
+        // If the newest run went first, the status would show the one before it.
+        let oldest = runtime.runs(&run.name).last();
+        let is_oldest = oldest.is_some_and(|oldest| oldest.id == run.id);
+        if is_oldest && !observed.busy.removing.contains(&run.id) {
+            plan.actions.push(Action::FreeContainer(run.id.clone()));
+        }
     }
 }
 

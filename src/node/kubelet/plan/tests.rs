@@ -552,3 +552,38 @@ fn a_kill_for_a_restart_is_never_reported_as_the_final_state() {
         assert_eq!(status["phase"], "Running", "{policy}");
     }
 }
+
+#[test]
+fn an_evicted_pod_loses_its_containers_once_reported_and_keeps_its_status() {
+    let mut world = two()
+        .run("a", Exited, 1)
+        .run("a", Exited, 137)
+        .run("b", Exited, 0)
+        .evicted();
+    world.volumes = VolumePhase::Released;
+    assert_eq!(world.actions(), "");
+
+    world.previous = world.plan().status;
+    world.is_reported = true;
+    // As after a restart of the agent.
+    world.verdict = None;
+    world.pod.status = Some(world.previous.clone());
+    assert_eq!(world.actions(), "free container b-0; free container a-0");
+
+    world.runtime.instances.retain(|run| run.id == "a-1");
+    assert_eq!(world.actions(), "free container a-1");
+    assert_eq!(world.plan().status, world.previous);
+
+    world.runtime.instances.clear();
+    assert_eq!(world.actions(), "");
+    assert_eq!(world.plan().status, world.previous);
+}
+
+#[test]
+fn a_pod_that_has_ended_by_itself_keeps_its_containers() {
+    let spec = json!({"restartPolicy": "Never", "containers": [{"name": "a"}]});
+    let mut world = World::new(spec).run("a", Exited, 1);
+    world.volumes = VolumePhase::Released;
+    world.is_reported = true;
+    assert_eq!(world.actions(), "");
+}

@@ -485,6 +485,16 @@ impl JobContext {
         JobResult::Removed(id, true)
     }
 
+    /// Removes one run, and leaves its log.
+    pub async fn free_container(self, id: String, failures: u32) -> JobResult {
+        let removed = self.remove_container_now(&id).await;
+        if let Err(error) = &removed {
+            tracing::debug!(%error, "failed to remove a container");
+            pause(failures).await;
+        }
+        JobResult::Removed(id, removed.is_ok())
+    }
+
     async fn remove_sandbox_now(&self, id: &str) -> Result<(), Error> {
         let request = RemovePodSandboxRequest {
             pod_sandbox_id: id.to_owned(),
@@ -716,8 +726,7 @@ impl JobContext {
         let (pod, links) = (Arc::clone(&self.pod), self.context.log_links.clone());
         let removed = task::spawn_blocking(move || {
             if let Some(links) = links {
-                let instances = runtime.instances.iter();
-                instances.for_each(|i| links.remove(&pod, &i.name, &i.id));
+                links.remove_all(&pod);
             }
             volumes::remove(&root)?;
             volumes::remove(&logs)

@@ -1,6 +1,9 @@
 //! What Pods use of the node: limits of local storage, logs, and the metrics that report it.
 
+use std::process::Command;
+
 use super::scene::{FOREVER, Scene, container, main_container};
+use crate::support::attempt;
 
 pub(super) fn storage_limits(scene: &Scene<'_>) {
     let links = "cd /data; head -c 2m /dev/zero >file; for n in $(seq 9); do ln file $n; done; touch /done; exec sleep 999";
@@ -15,7 +18,7 @@ pub(super) fn storage_limits(scene: &Scene<'_>) {
     let limited = ", restartPolicy: Always, resources: {limits: {ephemeral-storage: 1Mi}}";
     let sidecar = container(
         "side",
-        "head -c 2m /dev/zero >/file; exec sleep 999",
+        "echo filling; head -c 2m /dev/zero >/over-the-limit; exec sleep 999",
         limited,
     );
     scene.pod(
@@ -31,6 +34,19 @@ pub(super) fn storage_limits(scene: &Scene<'_>) {
         "Container side exceeded its local ephemeral storage limit",
     );
     scene.phase("sidecar", "Failed");
+    let in_layers = |name: &str| {
+        let mut find = Command::new("find");
+        find.arg(scene.node.server.data_dir.join("agent/containerd"))
+            .args(["-ignore_readdir_race", "-path", "*/fs/*", "-prune"])
+            .args(["-name", name, "-print"]);
+        attempt(&mut find)
+    };
+    scene.until("only the evicted Pod's layer is gone", || {
+        let (running, evicted) = (in_layers("done")?, in_layers("over-the-limit")?);
+        let is_freed = !running.is_empty() && evicted.is_empty();
+        is_freed.then_some(()).ok_or(running + &evicted)
+    });
+    scene.is("its log", &scene.kubectl("logs sidecar -c side"), "filling");
     scene.is(
         "hard links count once",
         &scene.field("pod/links", "{.status.phase}"),

@@ -5,12 +5,16 @@
 //! one machine, or another Kubernetes, therefore never clean up each other's logs; the first to
 //! mount wins. Upstream counterpart: `podLogsDir` and the symlinks of `kuberuntime/legacy.go`.
 
+mod leftovers;
+
 use crate::config::container::log_path;
 use crate::dirs::{Dirs, MAX_NAME_LEN};
 use crate::pod;
 use crate::volumes::mount;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use sampan_host::{Change, Journal};
+use sampan_util::disk;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -42,7 +46,9 @@ impl LogLinks {
         for (ours, theirs) in [(&self.logs, &self.shown), (&self.folder, &containers)] {
             if let Err(error) = show(ours, theirs, journal) {
                 let path = theirs.display();
-                tracing::info!(%path, %error, "failed to link container logs into this directory");
+                tracing::warn!(%path, %error, "log collectors will not find container logs in this directory");
+                // The symlinks lead through the first directory.
+                return;
             }
         }
     }
@@ -114,10 +120,15 @@ fn show(ours: &Path, theirs: &Path, journal: Option<&Journal>) -> io::Result<()>
     if is_there {
         // The mount may be left from a node whose data directory was deleted.
         mount::unmount_if_lost(theirs)?;
-        if mount::is_mount_point(theirs)? || fs::read_dir(theirs)?.next().is_some() {
-            return Err(io::Error::other("it holds another program's logs"));
+        if mount::is_mount_point(&theirs.canonicalize()?)? {
+            return Err(io::Error::other("something else is mounted there"));
         }
-    } else {
+        let moved = leftovers::move_aside(theirs, Path::new("/proc"), Timestamp::now());
+        if let Some(aside) = moved.map_err(io::Error::other)? {
+            tracing::info!(path = %aside.display(), "moved aside the logs of an earlier kubelet");
+        }
+    }
+    if !disk::exists(theirs)? {
         record(Change::Directory {
             path: theirs.to_owned(),
             recursive: false,
@@ -182,10 +193,16 @@ mod tests {
         for path in [&dirs.logs, &dirs.log_links] {
             fs::create_dir_all(path).unwrap();
         }
+        let old = format!("apps_old_{}", "0".repeat(32));
+        fs::create_dir_all(root.join("pods").join(&old)).unwrap();
         let links = LogLinks::new(&dirs, &root.join("pods"));
         let journal = Journal::open(root.join("host-journal")).unwrap();
         links.expose(Some(&journal));
         links.expose(Some(&journal));
+        let aside = names(&root)
+            .into_iter()
+            .find(|name| name.starts_with("pods.old-"));
+        assert_eq!(names(&root.join(aside.unwrap())), [old]);
         let log = dirs.of(&pod("web")).logs.join("main/2.log");
         fs::create_dir_all(log.parent().unwrap()).unwrap();
         fs::write(&log, "a line").unwrap();

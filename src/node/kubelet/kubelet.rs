@@ -466,7 +466,7 @@ impl Kubelet {
         pods: &Lister<Pod>,
         node: &Lister<Node>,
         shutdown: &Shutdown,
-    ) -> watch::Sender<Vec<Arc<Pod>>> {
+    ) -> watch::Sender<Option<Vec<Arc<Pod>>>> {
         let name = &self.settings.node_name;
         let follower = static_pods::ManifestWatcher {
             source: static_pods::ManifestSource::new(self.settings.static_pods.clone(), name),
@@ -475,7 +475,7 @@ impl Kubelet {
             notes: notes.clone(),
         };
         task::spawn("static-pods", follower.run(shutdown.clone()));
-        let (shown, wanted) = watch::channel(Vec::new());
+        let (shown, wanted) = watch::channel(None);
         let mirrors = static_pods::mirrors::Mirrors {
             client: self.parts.client.clone(),
             node_name: name.clone(),

@@ -128,7 +128,7 @@ pub struct Manager {
     /// Possible orphans, until the list of pods comes from a server: the offline cache may lack the newest.
     unconfirmed: Option<HashMap<String, RuntimePod>>,
     /// Publishes the static pods that need a mirror pod.
-    shown: watch::Sender<Vec<Arc<Pod>>>,
+    shown: watch::Sender<Option<Vec<Arc<Pod>>>>,
     shutdown: Shutdown,
 }
 
@@ -152,7 +152,7 @@ impl Manager {
         node: Lister<Node>,
         pods: Lister<Pod>,
         notes: Arc<ManagerInbox>,
-        shown: watch::Sender<Vec<Arc<Pod>>>,
+        shown: watch::Sender<Option<Vec<Arc<Pod>>>>,
         shutdown: Shutdown,
     ) -> Self {
         Self {
@@ -351,8 +351,8 @@ impl Manager {
         self.shown.send_if_modified(|shown| {
             let mut now: Vec<Arc<Pod>> = running.into_values().collect();
             now.sort_by_key(|pod| pod::key(pod));
-            let changes = *shown != now;
-            *shown = now;
+            let changes = shown.as_ref() != Some(&now);
+            *shown = Some(now);
             changes
         });
     }
@@ -597,7 +597,7 @@ mod tests {
             informers.lister(),
             informers.lister(),
             Arc::default(),
-            watch::channel(Vec::new()).0,
+            watch::channel(None).0,
             Shutdown::new(),
         )
     }

@@ -65,8 +65,8 @@ pub struct Mirrors {
     pub node_name: String,
     pub node: Lister<Node>,
     pub pods: Lister<Pod>,
-    /// The static pods that are running or terminating.
-    pub wanted: watch::Receiver<Vec<Arc<Pod>>>,
+    /// The static pods that are running or terminating; `None` until the manifests have been read.
+    pub wanted: watch::Receiver<Option<Vec<Arc<Pod>>>>,
 }
 
 impl Mirrors {
@@ -110,7 +110,9 @@ impl Mirrors {
     }
 
     async fn settle(&mut self) -> Result<(), Error> {
-        let wanted = self.wanted.borrow_and_update().clone();
+        let Some(wanted) = self.wanted.borrow_and_update().clone() else {
+            return Ok(());
+        };
         let acts = plan(&wanted, &self.pods.list(None));
         let node = self.node.get(None, &self.node_name);
         // The owner reference needs the Node; its arrival wakes this loop.
@@ -150,6 +152,8 @@ impl Mirrors {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use sampan_client::Informers;
+    use sampan_client::testing::FakeServer;
     use serde_json::json;
 
     fn pod(name: &str, uid: &str, mirror_of: Option<&str>) -> Arc<Pod> {
@@ -194,5 +198,33 @@ mod tests {
         let owner = &copy.metadata.owner_references.as_ref().unwrap()[0];
         assert_eq!((owner.kind.as_str(), owner.uid.as_str()), ("Node", "nu"));
         assert!(pod::is_mirror(&copy) && copy.metadata.uid.is_none());
+    }
+
+    #[tokio::test]
+    async fn no_mirror_pod_is_deleted_before_the_manifests_are_read() {
+        let server = FakeServer::new();
+        let client = server.client();
+        let node: Node = serde_json::from_value(json!({"metadata": {"name": "n"}})).unwrap();
+        client.create(&node).await.unwrap();
+        let mirror = mirror_of(&pod("a", "1", None), "n", "nu");
+        client.create(&mirror).await.unwrap();
+
+        let informers = Informers::new(client.clone(), Shutdown::new());
+        let (statics, wanted) = watch::channel(None);
+        let mut mirrors = Mirrors {
+            client,
+            node_name: "n".to_owned(),
+            node: informers.lister(),
+            pods: informers.lister(),
+            wanted,
+        };
+        mirrors.node.synced().await;
+        mirrors.pods.synced().await;
+        mirrors.settle().await.unwrap();
+        assert_eq!(server.all::<Pod>().len(), 1);
+
+        statics.send_replace(Some(Vec::new()));
+        mirrors.settle().await.unwrap();
+        assert_eq!(server.all::<Pod>().len(), 0);
     }
 }

@@ -267,6 +267,7 @@ impl NodeLoop {
             return Box::pin(self.write(progress, health)).await;
         };
         self.announce_cordon(node, &mut progress.is_cordoned);
+        self.restore_labels(node).await;
         let before = node.status.clone().unwrap_or_default();
         let status = status::render(&facts, &before, now);
         let is_due = progress
@@ -302,6 +303,19 @@ impl NodeLoop {
                 }
                 Err(error)
             }
+        }
+    }
+
+    /// A failure must not hold back the status; the next iteration tries again.
+    async fn restore_labels(&self, node: &Node) {
+        let labels = register::wrong_platform_labels(node, &self.settings);
+        if labels.is_empty() {
+            return;
+        }
+        let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
+        let name = &self.settings.node_name;
+        if let Err(error) = self.client.patch::<Node>(None, name, &patch).await {
+            tracing::debug!(%error, "failed to restore the node's labels");
         }
     }
 
@@ -476,5 +490,25 @@ mod tests {
                 ("NodeSchedulable", Some(1))
             ]
         );
+    }
+
+    #[tokio::test]
+    async fn only_the_labels_of_the_platform_are_put_back() {
+        let server = FakeServer::new();
+        let node = node_loop(&server);
+        let (mut progress, health) = (NodeLoopState::default(), Health::default());
+        node.write(&mut progress, &health).await.unwrap();
+
+        let edit = Patch::Merge(json!({"metadata": {"labels": {
+            "kubernetes.io/os": null, "kubernetes.io/arch": "z80", "kubernetes.io/hostname": "mine",
+        }}}));
+        let edited: Node = node.client.patch(None, "n1", &edit).await.unwrap();
+        node.node.wait_for(version(&edited.metadata)).await;
+        node.write(&mut progress, &health).await.unwrap();
+
+        let labels = server.all::<Node>().remove(0).metadata.labels.unwrap();
+        assert_eq!(labels["kubernetes.io/os"], "linux");
+        assert_eq!(labels["kubernetes.io/arch"], node.settings.architecture);
+        assert_eq!(labels["kubernetes.io/hostname"], "mine");
     }
 }

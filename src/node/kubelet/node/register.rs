@@ -29,6 +29,19 @@ pub fn labels(settings: &Settings) -> BTreeMap<String, String> {
     all
 }
 
+/// The labels of the operating system and the architecture that the Node lacks, or has with another value.
+///
+/// Most charts select nodes by these. Other labels are set only at a start.
+pub fn wrong_platform_labels(node: &Node, settings: &Settings) -> BTreeMap<String, String> {
+    let current = node.metadata.labels.as_ref();
+    let mut wrong = labels(settings);
+    wrong.retain(|name, value| {
+        matches!(name.as_str(), "kubernetes.io/os" | "kubernetes.io/arch")
+            && current.and_then(|all| all.get(name)) != Some(&*value)
+    });
+    wrong
+}
+
 /// Registers the Node as NotReady before the runtime has started, so that its pod CIDR can be
 /// allocated meanwhile.
 pub async fn announce(client: &Client, settings: &Settings) -> Result<(), Error> {

@@ -22,13 +22,15 @@ use sampan_util::{Shutdown, task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the devices of a plugin that is gone still count as capacity, as upstream.
+const LOST_PLUGIN_GRACE: Duration = Duration::from_secs(300);
 /// The resources that plugins have registered, so that after a restart no container starts without its devices.
 const RESOURCES_FILE: &str = "device-resources.json";
 
@@ -46,6 +48,26 @@ struct Resource {
     healthy: BTreeSet<String>,
     /// Ends the watch of a plugin that another replaces.
     watch: Option<Shutdown>,
+    /// When the plugin disconnected, until it lists devices again.
+    lost_at: Option<Instant>,
+}
+
+impl Resource {
+    fn disconnect(&mut self, now: Instant) {
+        self.plugin = None;
+        self.healthy.clear();
+        self.lost_at.get_or_insert(now);
+    }
+
+    fn count_at(&self, now: Instant) -> DeviceCount {
+        let is_gone = self
+            .lost_at
+            .is_some_and(|at| now.duration_since(at) >= LOST_PLUGIN_GRACE);
+        DeviceCount {
+            all: if is_gone { 0 } else { self.count },
+            healthy: self.healthy.len(),
+        }
+    }
 }
 
 pub struct DeviceManager {
@@ -94,13 +116,10 @@ impl DeviceManager {
     }
 
     pub fn counts(&self) -> BTreeMap<String, DeviceCount> {
-        let count = |resource: &Resource| DeviceCount {
-            all: resource.count,
-            healthy: resource.healthy.len(),
-        };
+        let now = Instant::now();
         self.resources()
             .iter()
-            .map(|(name, resource)| (name.clone(), count(resource)))
+            .map(|(name, resource)| (name.clone(), resource.count_at(now)))
             .collect()
     }
 
@@ -187,7 +206,7 @@ impl DeviceManager {
                 () = stop.wait() => {}
                 Err(problem) = this.follow(&name, client) => {
                     tracing::warn!(resource = name, problem, "lost a device plugin; its devices are unavailable");
-                    this.update(&name, |resource| (resource.plugin, resource.healthy) = (None, BTreeSet::new()));
+                    this.update(&name, |resource| resource.disconnect(Instant::now()));
                 }
             }
         });
@@ -222,6 +241,7 @@ impl DeviceManager {
         while let Some(list) = lists.message().await.map_err(failed)? {
             self.update(name, |resource| {
                 resource.plugin = Some((client.clone(), options.clone()));
+                resource.lost_at = None;
                 resource.count = list.devices.len();
                 let healthy = list
                     .devices
@@ -356,4 +376,28 @@ fn inject(response: ContainerAllocateResponse, config: &mut ContainerConfig) {
         }));
     config.devices.extend(response.devices);
     config.cdi_devices.extend(response.cdi_devices);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_capacity_of_a_lost_plugin_goes_after_five_minutes() {
+        let mut resource = Resource {
+            count: 3,
+            healthy: ["a".to_owned()].into(),
+            ..Resource::default()
+        };
+        let start = Instant::now();
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let count = |all, healthy| DeviceCount { all, healthy };
+        assert_eq!(resource.count_at(after(999)), count(3, 1));
+
+        resource.disconnect(start);
+        // A plugin that registers and fails before it lists devices does not extend the time.
+        resource.disconnect(after(200));
+        assert_eq!(resource.count_at(after(299)), count(3, 0));
+        assert_eq!(resource.count_at(after(300)), count(0, 0));
+    }
 }

@@ -27,7 +27,9 @@ use tokio_rustls::server::TlsStream;
 use crate::activity::{Activity, guarded};
 use crate::coalesce::coalescing;
 use crate::disconnect::Disconnect;
+use crate::head_timer::HeadTimer;
 use crate::io::{Body, BoxedIo, empty};
+use crate::linger::{self, Linger};
 use crate::write_timeout::{DeadlineGuard, StreamExecutor, enforce_deadline};
 
 pub const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
@@ -220,12 +222,22 @@ impl Server {
         let address = peer.address;
         let activity = Activity::new();
         let counted = activity.clone();
+        let linger = Linger::default();
+        let lingering = linger.clone();
+        let head_timer = HeadTimer::default();
+        let stream = linger.guard(head_timer.observe(stream));
+        let builder = connection_builder(head_timer.clone());
         let service = service_fn(move |request| {
             let running = counted.begin();
             let head_only = request.method() == Method::HEAD;
+            let has_body = linger::has_http1_body(&request);
+            let linger = lingering.clone();
+            let head_timer = head_timer.clone();
             let answer = handler.handle(request, Arc::clone(&peer));
             async move {
                 let mut answer = answer.await;
+                linger.before_response(has_body, answer.status()).await;
+                head_timer.await_next_request();
                 if head_only {
                     // HTTP/2 would send the body, and the client would reject the response.
                     *answer.body_mut() = empty();
@@ -234,7 +246,6 @@ impl Server {
                 Ok::<_, Infallible>(guarded(answer, (running, due)))
             }
         });
-        let builder = connection_builder();
         let (stream, turns) = coalescing(stream);
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
         tokio::pin!(connection);
@@ -246,6 +257,7 @@ impl Server {
         let ended = match ended {
             Some(ended) => ended,
             None => {
+                linger.cancel();
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     ended = enforce_deadline(turns.run(connection.as_mut())) => ended,
@@ -272,11 +284,11 @@ fn is_of_client(error: &io::Error) -> bool {
     )
 }
 
-fn connection_builder() -> auto::Builder<StreamExecutor> {
+fn connection_builder(head_timer: HeadTimer) -> auto::Builder<StreamExecutor> {
     let mut builder = auto::Builder::new(StreamExecutor);
     builder
         .http1()
-        .timer(TokioTimer::new())
+        .timer(head_timer)
         .header_read_timeout(HEADER_TIMEOUT);
     builder
         .http2()
@@ -313,7 +325,7 @@ mod tests {
     use http::{StatusCode, Version, header};
     use http_body_util::BodyExt as _;
     use sampan_pki::{Authority, LeafSpec};
-    use tokio::io::AsyncReadExt as _;
+    use tokio::io::{AsyncReadExt as _, DuplexStream};
 
     use super::*;
     use crate::client::{ClientConfig, HttpClient, upgraded};
@@ -322,7 +334,7 @@ mod tests {
     use crate::tls::{ClientTls, ServerIdentity, Trust, server_config};
 
     /// Responds with the number of client certificates; `/echo` upgrades to an echo stream. `/huge` has a short write
-    /// deadline, and its body holds a clone of the `Arc`.
+    /// deadline, and its body holds a clone of the `Arc`. Only `/read` reads the request's body.
     struct Echo(Arc<()>);
 
     const HUGE: usize = 64 << 20;
@@ -341,6 +353,10 @@ mod tests {
                     let soon = tokio::time::Instant::now() + Duration::from_millis(300);
                     answer.extensions_mut().insert(crate::WriteDeadline(soon));
                     return answer;
+                }
+                if request.uri().path() == "/read" {
+                    let body = request.into_body().collect().await.unwrap();
+                    return Response::new(full(body.to_bytes()));
                 }
                 if request.uri().path() == "/large" {
                     return Response::new(full(vec![0; 4 << 20]));
@@ -362,6 +378,74 @@ mod tests {
                     .unwrap()
             })
         }
+    }
+
+    /// Opens a connection in memory, and sends `request`.
+    async fn connect_with(request: &str) -> DuplexStream {
+        let (mut client, stream) = tokio::io::duplex(4096);
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let peer = Arc::new(Peer {
+            address,
+            local_address: address,
+            certificates: Vec::new(),
+            disconnect: Arc::default(),
+        });
+        let server = Server::new(Arc::new(Echo(Arc::default())), None);
+        tokio::spawn(async move { server.http(Box::new(stream), peer, Shutdown::new()).await });
+        client.write_all(request.as_bytes()).await.unwrap();
+        client
+    }
+
+    async fn read_response(client: &mut DuplexStream) -> String {
+        let mut response = Vec::with_capacity(4096);
+        client.read_buf(&mut response).await.unwrap();
+        String::from_utf8(response).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_to_an_unread_body_announces_the_close_and_the_upload_can_finish() {
+        for framing in ["content-length: 100000", "transfer-encoding: chunked"] {
+            let mut client = connect_with(&format!("POST / HTTP/1.1\r\n{framing}\r\n\r\n")).await;
+            let response = read_response(&mut client).await;
+            assert!(response.contains("connection: close\r\n"), "{response}");
+
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            client.write_all(&vec![b'1'; 99_000]).await.unwrap();
+            assert_eq!(read_response(&mut client).await, "");
+
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            assert!(client.write_all(b"1").await.is_err(), "it lingers forever");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_http1_connection_stays_open_for_the_idle_timeout() {
+        let request = "POST /read HTTP/1.1\r\ncontent-length: 2\r\n\r\nok";
+        let mut client = connect_with(request).await;
+        let first = read_response(&mut client).await;
+        assert!(first.ends_with("ok") && !first.contains("close"), "{first}");
+
+        tokio::time::sleep(IDLE - Duration::from_secs(1)).await;
+        client.write_all(request.as_bytes()).await.unwrap();
+        assert!(read_response(&mut client).await.ends_with("ok"));
+
+        let since = tokio::time::Instant::now();
+        assert_eq!(read_response(&mut client).await, "");
+        assert_eq!(since.elapsed().as_secs(), IDLE.as_secs());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_timeout_of_a_request_head_starts_at_its_first_byte() {
+        let mut client = connect_with("GET / HTTP/1.1\r\n\r\n").await;
+        read_response(&mut client).await;
+        tokio::time::sleep(HEADER_TIMEOUT + Duration::from_secs(1)).await;
+
+        let since = tokio::time::Instant::now();
+        client.write_all(b"GET / HTTP/1.1\r\nslow: ").await.unwrap();
+        while client.write_all(b"a").await.is_ok() {
+            tokio::time::sleep(Duration::from_secs(7)).await;
+        }
+        assert_eq!(since.elapsed().as_secs(), 35);
     }
 
     #[tokio::test]

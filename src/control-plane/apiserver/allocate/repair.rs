@@ -3,6 +3,7 @@
 //! They arise from data that predates IPAddresses, a crash between two writes, or manual edits. Upstream counterpart:
 //! `pkg/registry/core/service/ipallocator/controller`.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use sampan_api::meta::{at, items, text};
 use sampan_client::{Client, Error, Queue, Recorder};
 use sampan_util::Shutdown;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::pool::{Range, family_of};
 use super::{ranges, records};
@@ -57,6 +59,29 @@ impl Finding {
             event: Some((reason, message)),
             repair,
         }
+    }
+}
+
+/// Since when each IPAddress has seemed to be unused.
+///
+/// A Service is deleted before its IPAddresses, so a check between the two writes finds one of any age without a Service.
+#[derive(Default)]
+struct Suspects(HashMap<String, Instant>);
+
+impl Suspects {
+    /// Takes the result of each check of an IPAddress, and delays a deletion until the finding has lasted.
+    fn confirm(&mut self, name: &str, finding: Option<Finding>, now: Instant) -> Option<Finding> {
+        let since = self.0.remove(name).unwrap_or(now);
+        let finding = finding?;
+        let rest = SHORT_GRACE.saturating_sub(now - since);
+        if rest.is_zero() || !matches!(finding.repair, Repair::Delete(_)) {
+            return Some(finding);
+        }
+        self.0.insert(name.to_owned(), since);
+        Some(Finding {
+            event: None,
+            repair: Repair::Wait(rest),
+        })
     }
 }
 
@@ -294,9 +319,11 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
     let client = records::client(&server);
     let recorder = Recorder::new(client.clone(), COMPONENT, "");
     let mut role = core.store.role();
+    let mut suspects = Suspects::default();
     loop {
         let key = tokio::select! {
             Ok(()) = role.changed() => {
+                suspects = Suspects::default();
                 enqueue_all(&core, &queue);
                 continue;
             }
@@ -306,7 +333,7 @@ pub(crate) async fn run(server: ApiServer, shutdown: Shutdown) {
         let Some(key) = key else { return };
         // A follower must empty its queue too, or that would hold every Service that has ever existed.
         let result = match core.is_leader() {
-            true => reconcile(&core, &client, &recorder, &key).await,
+            true => reconcile(&core, &client, &recorder, &mut suspects, &key).await,
             false => Ok(None),
         };
         match result {
@@ -326,6 +353,7 @@ async fn reconcile(
     core: &Core,
     client: &Client,
     recorder: &Recorder,
+    suspects: &mut Suspects,
     key: &Key,
 ) -> Result<Option<Duration>, Error> {
     let (object, findings) = match key {
@@ -338,9 +366,11 @@ async fn reconcile(
         }
         Key::Address(name) => {
             let Some(address) = core.address(name) else {
+                suspects.0.remove(name);
                 return Ok(None);
             };
             let finding = check_address(&address, core, core.now());
+            let finding = suspects.confirm(name, finding, Instant::now());
             (address, finding.into_iter().collect())
         }
     };
@@ -479,5 +509,25 @@ mod tests {
         assert_eq!(look(vec![], 60), delete);
         assert_eq!(look(vec![service("a", "10.0.0.2")], 2), wait(3));
         assert_eq!(look(vec![service("a", "10.0.0.2")], 5), delete);
+    }
+
+    #[test]
+    fn an_old_object_is_reported_as_leaked_only_if_its_service_stays_away() {
+        let (start, mut suspects) = (Instant::now(), Suspects::default());
+        let mut check = |stored: Vec<Value>, seconds| {
+            let much_later = Timestamp::from_second(1000).unwrap();
+            let finding = check_address(&address("10.0.0.1", "a"), &Fixture(stored), much_later);
+            let now = start + Duration::from_secs(seconds);
+            let finding = suspects.confirm("10.0.0.1", finding, now)?;
+            Some((finding.event.is_some(), finding.repair))
+        };
+        let wait = |seconds| Some((false, Repair::Wait(Duration::from_secs(seconds))));
+        assert_eq!(check(vec![], 0), wait(5));
+        assert_eq!(check(vec![service("a", "10.0.0.1")], 5), None);
+
+        assert_eq!(check(vec![], 60), wait(5));
+        assert_eq!(check(vec![], 62), wait(3));
+        let delete = Repair::Delete("10.0.0.1".to_owned());
+        assert_eq!(check(vec![], 65), Some((true, delete)));
     }
 }

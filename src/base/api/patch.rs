@@ -16,6 +16,9 @@ pub use strategic::apply as apply_strategic;
 
 /// The maximum number of operations in a JSON patch.
 pub const MAX_OPERATIONS: usize = 10_000;
+/// The maximum number of elements with the same key in a list of a strategic merge patch: each merge traverses the
+/// result of all earlier ones.
+const MAX_MERGES: usize = 32;
 /// The maximum total size of the `copy` operations of one JSON patch, in bytes of JSON.
 pub const MAX_COPIED: usize = 3 << 20;
 /// The maximum depth of an operation's result: that of its path plus that of its value.
@@ -28,6 +31,9 @@ pub enum PatchError {
     Malformed(String),
     #[error("The allowed maximum operations in a JSON patch is {MAX_OPERATIONS}, got {0}")]
     TooManyOperations(usize),
+    /// Has the list's merge key.
+    #[error("more than {MAX_MERGES} elements of a list have the same {0}")]
+    TooManyMerges(String),
     /// The patch cannot be applied to the object.
     #[error("{0}")]
     Inapplicable(String),
@@ -52,7 +58,7 @@ impl PatchError {
     pub fn to_status(&self) -> Status {
         match self {
             Self::Malformed(_) | Self::BadFormat(_) => Status::bad_request(self.to_string()),
-            Self::TooManyOperations(_) => Status::new(
+            Self::TooManyOperations(_) | Self::TooManyMerges(_) => Status::new(
                 Reason::RequestEntityTooLarge,
                 format!("Request entity too large: {self}"),
             ),

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
-use super::PatchError;
+use super::{MAX_MERGES, PatchError};
 use crate::schema::{Schema, Shape, json_type};
 
 const PATCH: &str = "$patch";
@@ -378,9 +378,6 @@ fn merge_list(
     Ok(())
 }
 
-/// The maximum number of patch elements with the same key: each merge traverses the result of all earlier ones.
-const MAX_MERGES: usize = 32;
-
 /// Merges lists of maps by key. Also returns the patch's elements without directives.
 fn merge_maps(
     mut original: Vec<Value>,
@@ -434,9 +431,7 @@ fn merge_maps(
         let count = merges.entry(wanted).or_default();
         *count += 1;
         if *count > MAX_MERGES {
-            return bad(format!(
-                "more than {MAX_MERGES} elements of a list have the same {key}"
-            ));
+            return Err(PatchError::TooManyMerges(key.to_owned()));
         }
         let found = places
             .get(wanted)
@@ -638,6 +633,15 @@ mod tests {
         );
         let status = refused(json!({"$retainKeys": "x"})).to_status();
         assert_eq!(status.code, 400);
+    }
+
+    #[test]
+    fn too_many_elements_with_one_key_are_the_clients_error() {
+        let spec = json!({"containers": [{"name": "a"}]});
+        let patch = |count| json!({"containers": vec![json!({"name": "a"}); count]});
+        assert!(patch_pod(spec.clone(), patch(MAX_MERGES)).is_ok());
+        let refused = patch_pod(spec, patch(MAX_MERGES + 1)).unwrap_err();
+        assert_eq!(refused.to_status().code, 413);
     }
 
     #[test]

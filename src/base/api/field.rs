@@ -1,5 +1,6 @@
 //! Field paths and field errors: the results of validation, with upstream's messages.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
 
@@ -181,6 +182,20 @@ impl fmt::Display for FieldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.field, self.body())
     }
+}
+
+/// A field's name as an error shows it. The client chooses the names of unknown fields, so they can have any length.
+pub fn shown_name(name: &str) -> Cow<'_, str> {
+    const MAX_CHARS: usize = 512;
+    shortened(name, MAX_CHARS)
+}
+
+/// The text, or its first `max_chars` and an ellipsis.
+pub(crate) fn shortened(text: &str, max_chars: usize) -> Cow<'_, str> {
+    if text.len() <= max_chars || text.chars().nth(max_chars).is_none() {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(format!("{text:.max_chars$}..."))
 }
 
 /// A string as Go's `%q` writes it.

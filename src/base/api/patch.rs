@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::field::{ErrorList, Path};
+use crate::field::{ErrorList, Path, shortened};
 use crate::status::{Cause, Details, Reason, Status};
 
 mod json;
@@ -75,8 +75,10 @@ impl PatchError {
 
 /// The error for a patch whose result is not a valid object of its kind.
 pub fn bad_result(shown: &Value, why: &str) -> Status {
+    const MAX_SHOWN_CHARS: usize = 16_000;
+    let text = shown.to_string();
     let mut errors = ErrorList::new();
-    errors.invalid(&Path::new("patch"), shown.to_string(), why);
+    errors.invalid(&Path::new("patch"), shortened(&text, MAX_SHOWN_CHARS), why);
     let mut status = errors.to_status("", "", "");
     // The details hold only the cause.
     if let Some(details) = &mut status.details {
@@ -87,4 +89,20 @@ pub fn bad_result(shown: &Value, why: &str) -> Status {
         };
     }
     status
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_error_for_a_long_unknown_name_is_short() {
+        let patch = json!([{"op": "remove", "path": "/a", "ü".repeat(250_000): 1}]);
+        let errors = unknown_members(&patch);
+        let expected = format!("json patch unknown field \"[0].{}...\"", "ü".repeat(512));
+        assert_eq!(errors, [expected]);
+        assert!(bad_result(&patch, &errors[0]).message.len() < 40_000);
+    }
 }

@@ -175,6 +175,20 @@ fn a_definition_is_served_like_any_other_kind() {
     );
 }
 
+fn long_unknown_names_are_shortened(plane: &ControlPlane) {
+    let name = "x".repeat(500_000);
+    for (version, kind) in [("example.test/v1", "Boat"), ("v1", "Service")] {
+        let object = serde_json::json!({"apiVersion": version, "kind": kind, "metadata": {"name": "long"}, "spec": {&name: 1}});
+        for arguments in [&[][..], &["--server-side"]] {
+            let found = refusal(plane, &object.to_string(), arguments);
+            assert!(
+                found.contains("xxx...") && found.len() < 2000,
+                "{kind} {arguments:?}: {found:.2000}"
+            );
+        }
+    }
+}
+
 fn refuses_what_does_not_fit(plane: &ControlPlane) -> usize {
     let all: &[(&str, &[&str], &[&str])] = &[
         ("sails: 3", &[], &["unknown field \"spec.sails\""]),
@@ -200,6 +214,7 @@ fn refuses_what_does_not_fit(plane: &ControlPlane) -> usize {
             assert!(found.contains(word), "{found}");
         }
     }
+    long_unknown_names_are_shortened(plane);
     let warned = apply(
         plane,
         &boat("odd", "sails: 3"),

@@ -5,7 +5,7 @@
 use serde_json::{Map, Value};
 
 use super::node::SchemaNode;
-use crate::field::{ErrorList, Path};
+use crate::field::{ErrorList, Path, shown_name};
 use crate::schema::{self, DecodeError};
 
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
@@ -86,7 +86,7 @@ impl Pruner {
             if length > 0 {
                 self.path.push('.');
             }
-            self.path.push_str(key);
+            self.path.push_str(&shown_name(key));
             let mut keep = true;
             if object && OBJECT.contains(&key.as_str()) {
                 if key == "metadata" {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::set::{Element, Set};
+use crate::field::shown_name;
 use crate::meta;
 use crate::schema::{List, ListKind, Schema, Shape};
 use crate::text::{write_string, write_value};
@@ -631,7 +632,7 @@ fn check_members(schema: &Schema, map: &Map<String, Value>, errors: &mut Vec<(St
             inner => check(inner, value, errors),
         }
         for (path, _) in &mut errors[known..] {
-            *path = format!(".{key}{path}");
+            *path = format!(".{}{path}", shown_name(key));
         }
     }
 }

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::{MAX_COPIED, MAX_DEPTH, MAX_OPERATIONS, PatchError};
+use crate::field::shown_name;
 use crate::meta;
 
 /// Applies all operations in order.
@@ -31,6 +32,7 @@ pub fn unknown_members(patch: &Value) -> Vec<String> {
     for (index, operation) in patch.as_array().into_iter().flatten().enumerate() {
         for key in operation.as_object().into_iter().flat_map(|map| map.keys()) {
             if !KNOWN.contains(&key.as_str()) {
+                let key = shown_name(key);
                 faults.push(format!("json patch unknown field \"[{index}].{key}\""));
             }
         }

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::{GeneralPurpose, PAD};
 use serde_json::{Map as JsonMap, Value};
 
 use super::{EmptyFields, Field, List, Map, Or, Schema, Shape, Struct};
+use crate::field::shown_name;
 use crate::meta::MemberKey;
 use crate::quantity;
 use crate::time;
@@ -207,8 +208,8 @@ impl fmt::Display for Path<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root => Ok(()),
-            Self::Member(Self::Root, key) => f.write_str(key.trim_start_matches('.')),
-            Self::Member(parent, key) => write!(f, "{parent}.{key}"),
+            Self::Member(Self::Root, key) => f.write_str(&shown_name(key.trim_start_matches('.'))),
+            Self::Member(parent, key) => write!(f, "{parent}.{}", shown_name(key)),
             Self::Index(parent, index) => write!(f, "{parent}[{index}]"),
         }
     }

@@ -6,6 +6,7 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::{Or, Schema, Shape};
+use crate::field::shown_name;
 use crate::meta::MemberKey;
 
 /// At most this many are reported.
@@ -68,6 +69,7 @@ impl Seed<'_, '_> {
         if self.errors.len() < LIMIT {
             let path = self.location.path();
             let dot = if path.is_empty() { "" } else { "." };
+            let key = shown_name(key);
             self.errors
                 .push(format!("{what} field \"{path:.512}{dot}{key}\""));
         }

@@ -74,8 +74,9 @@ impl<'de> Visitor<'de> for Search {
             all.0.extend(value.value.0);
             if keys.contains(&key) {
                 let line = value.referenced.line();
+                let shown = sampan_api::field::shown_name(&key);
                 all.0
-                    .push(format!("line {line}: key {key:?} already set in map"));
+                    .push(format!("line {line}: key {shown:?} already set in map"));
             }
             keys.insert(key);
         }

@@ -12,5 +12,6 @@
 //! a snapshot or a volume's disk, is converted by its reader instead. So is the store's own format.
 
 mod dns_grants;
+mod load_balancer_taints;
 pub(crate) mod node;
 pub(crate) mod server;

@@ -16,7 +16,7 @@ pub const HEALTH_GATE: &str = "sampan.io/health-gate";
 /// On our Helm CRDs. Those without it belong to a Helm controller that the user has installed, and so do their objects.
 pub const HELM_CONTROLLER: &str = "sampan.io/helm-controller";
 pub const HELM_FINALIZER: &str = "sampan.io/helm-uninstall";
-/// With `true` on a Node, its taints close its load balancer ports, as in k3s. `sampan migrate` sets it.
+/// With `false` on a Node, its taints do not close its load balancer ports. An upgrade from 0.8 and `sampan migrate` set it.
 pub const ENFORCE_LOAD_BALANCER_TAINTS: &str = "sampan.io/enforce-load-balancer-taints";
 /// On a ServiceAccount with [`KUBECONFIG_ROLE`]: when its token expires.
 pub const KUBECONFIG_EXPIRES: &str = "sampan.io/kubeconfig-expires";

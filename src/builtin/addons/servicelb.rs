@@ -4,7 +4,7 @@
 //! of the wanted ports are free and announces pool addresses; the [`controller`] writes the status.
 
 pub mod controller;
-mod exposure;
+pub mod exposure;
 mod listeners;
 pub mod node;
 mod node_addresses;

@@ -9,7 +9,7 @@ use sampan_apiserver::auth::ObjectSource;
 use sampan_apiserver::request::{Attributes, Authorizer, Decision};
 use sampan_client::{Client, Error};
 
-use super::dns_grants;
+use super::{dns_grants, load_balancer_taints};
 
 struct Migration {
     /// Completes "cannot ...".
@@ -17,13 +17,19 @@ struct Migration {
     run: fn(&Client) -> BoxFuture<'_, Result<(), Error>>,
 }
 
-const MIGRATIONS: &[Migration] = &[Migration {
-    action: "remove the DNS permissions that 0.1 gave to all nodes",
-    run: |client| Box::pin(dns_grants::remove(client)),
-}];
+const MIGRATIONS: &[Migration] = &[
+    Migration {
+        action: "remove the DNS permissions that 0.1 gave to all nodes",
+        run: |client| Box::pin(dns_grants::remove(client)),
+    },
+    Migration {
+        action: "keep the load balancer ports that 0.8 opened on tainted nodes",
+        run: |client| Box::pin(load_balancer_taints::annotate_nodes(client)),
+    },
+];
 
 /// Runs the list. The API is served meanwhile, so until then this is also an authorizer, which denies the users whose stored
-/// roles still allow too much.
+/// roles still allow too much, and the writes that would hide what needs converting.
 pub(crate) struct Migrations {
     objects: Arc<dyn ObjectSource>,
     is_done: AtomicBool,
@@ -51,10 +57,14 @@ impl Migrations {
 
 impl Authorizer for Migrations {
     fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
-        if !self.is_done.load(Ordering::Acquire)
-            && dns_grants::apply_to(&attributes.user.username, &*self.objects)
-        {
+        if self.is_done.load(Ordering::Acquire) {
+            return Decision::NoOpinion(String::new());
+        }
+        if dns_grants::apply_to(&attributes.user.username, &*self.objects) {
             return Decision::Deny("the server is still migrating this user's roles".to_owned());
+        }
+        if load_balancer_taints::is_too_early(attributes, &*self.objects) {
+            return Decision::Deny("the server is still migrating this Node".to_owned());
         }
         Decision::NoOpinion(String::new())
     }
@@ -66,6 +76,7 @@ mod tests {
     use bytes::Bytes;
     use sampan_api::UserInfo;
     use sampan_apiserver::auth::ChangeHandler;
+    use sampan_apiserver::request::ResourceAttributes;
     use serde_json::{Value, json};
 
     use super::*;
@@ -124,6 +135,33 @@ mod tests {
                 matches!(migrations.authorize(&attributes), Decision::Deny(_))
             });
             assert_eq!(denied, expected, "{object}");
+        }
+    }
+
+    #[test]
+    fn an_old_tainted_node_keeps_its_version_until_the_migrations() {
+        for (release, taint, verb, expected) in [
+            ("0.8.0", "edge", "patch", true),
+            ("0.8.0", "edge", "get", false),
+            ("0.8.0", "node.kubernetes.io/unreachable", "patch", false),
+            ("0.9.0", "edge", "patch", false),
+        ] {
+            let node = json!({"metadata": {"name": "a"}, "spec": {"taints": [{"key": taint, "effect": "NoSchedule"}]},
+                "status": {"nodeInfo": {"kubeletVersion": format!("v1.37.2+sampan{release}")}}});
+            let migrations = Migrations::new(Arc::new(Stored("nodes", node)));
+            let attributes = Attributes {
+                user: &UserInfo::authenticated("system:node:a", &[]),
+                verb,
+                resource: Some(ResourceAttributes {
+                    resource: "nodes",
+                    subresource: "status",
+                    name: "a",
+                    ..ResourceAttributes::default()
+                }),
+                path: "",
+            };
+            let is_denied = matches!(migrations.authorize(&attributes), Decision::Deny(_));
+            assert_eq!(is_denied, expected, "{release} {taint} {verb}");
         }
     }
 }

@@ -180,7 +180,7 @@ pub(crate) fn plan(snapshot: Snapshot, context: &Context<'_>, report: &mut Repor
     }
     plan.endangered_volumes = volumes::adopt(&mut kept, context, report);
     charts::adopt(&mut kept, context, report);
-    taints::enforce(&mut kept, &left_out);
+    taints::keep_open_ports(&mut kept, &left_out);
     advice::advise(&kept, addons.contains("traefik"), context, report);
     report.warn_of(
         "the objects of",

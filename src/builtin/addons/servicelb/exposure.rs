@@ -1,13 +1,14 @@
 //! What a node's taints mean for its load balancer ports. Pure.
 //!
-//! k3s closes the ports, and so does a node that has come from k3s. On other nodes they stay open with a warning, because
-//! earlier releases served them, and an upgrade must not cut off an app's clients.
+//! They close the ports, as in k3s. A node that served them before an upgrade or a migration has an annotation that keeps
+//! them open, with a warning, because neither may cut off an app's clients.
 
 use k8s_openapi::api::core::v1::{Node, Service, Taint, Toleration};
 use sampan_client::nodes;
-use sampan_types::keys;
+use sampan_types::keys::ENFORCE_LOAD_BALANCER_TAINTS;
+use sampan_types::release::Release;
 
-use super::EXCLUDE_LABEL;
+use super::is_managed;
 
 /// The Service annotation from which k3s takes further tolerations for its load balancer Pods.
 const TOLERATIONS: &str = "svccontroller.k3s.cattle.io/tolerations";
@@ -22,16 +23,33 @@ pub(super) fn tainted_node(service: &Service, node: &Node) -> Option<(&'static s
     let name = nodes::name(node);
     let message = format!(
         "node {name} serves this Service despite its taint {}:{}. To close the ports there, run \
-         `kubectl label node {name} {EXCLUDE_LABEL}=true`; to accept this, tolerate the taint in the Service's \
-         annotation {TOLERATIONS}",
+         `kubectl annotate --overwrite node {name} {ENFORCE_LOAD_BALANCER_TAINTS}=true`; to accept this, tolerate the \
+         taint in the Service's annotation {TOLERATIONS}",
         taint.key, taint.effect
     );
     Some(("TaintIgnored", message))
 }
 
 pub(super) fn is_closed_by_taint(service: &Service, node: &Node) -> bool {
-    nodes::annotation(&node.metadata, keys::ENFORCE_LOAD_BALANCER_TAINTS) == Some("true")
+    nodes::annotation(&node.metadata, ENFORCE_LOAD_BALANCER_TAINTS) != Some("false")
         && untolerated_taint(service, node).is_some()
+}
+
+/// Whether the node comes from a release that ignored taints, and it is still undecided whether they apply.
+pub fn needs_annotation(node: &Node) -> bool {
+    Release::of_node(node).is_some_and(|release| release < Release::new(0, 9))
+        && nodes::annotation(&node.metadata, ENFORCE_LOAD_BALANCER_TAINTS).is_none()
+}
+
+/// Whether the node has a taint that a Service would have to tolerate.
+pub fn is_tainted(node: &Node) -> bool {
+    untolerated_taint(&Service::default(), node).is_some()
+}
+
+/// Whether the node's taints would close no port of these Services.
+pub fn can_enforce_taints(node: &Node, services: &[Service]) -> bool {
+    let mut managed = services.iter().filter(|service| is_managed(service));
+    managed.all(|service| untolerated_taint(service, node).is_none())
 }
 
 fn untolerated_taint<'a>(service: &Service, node: &'a Node) -> Option<&'a Taint> {

@@ -9,6 +9,7 @@ use super::*;
 use crate::testing::object;
 
 const INGRESS: &str = "ingress-ports";
+const ENFORCE_TAINTS: &str = "sampan.io/enforce-load-balancer-taints";
 
 fn node(name: &str, ip: &str, labels: Value, ingress: &str) -> Arc<Node> {
     let report = json!({"TCP/22": "the host's process sshd", "TCP/53": null, "UDP/53": null, "TCP/80": null});
@@ -294,11 +295,14 @@ fn a_draining_endpoint_keeps_its_node_and_yields_a_pool_address_to_a_ready_one()
 }
 
 #[test]
-fn a_tainted_node_keeps_serving_and_a_warning_says_how_to_close_its_ports() {
+fn an_annotated_node_serves_despite_its_taint_and_a_warning_says_how_to_close_its_ports() {
     let outcome = |key: &str, effect: &str, tolerations: &str| {
         let mut tainted = node("a", "10.0.0.1", json!({}), "");
         let spec = json!({"taints": [{"key": key, "value": "true", "effect": effect}]});
-        Arc::make_mut(&mut tainted).spec = serde_json::from_value(spec).unwrap();
+        let edited = Arc::make_mut(&mut tainted);
+        edited.spec = serde_json::from_value(spec).unwrap();
+        let annotations = edited.metadata.annotations.get_or_insert_default();
+        annotations.insert(ENFORCE_TAINTS.to_owned(), "false".to_owned());
         let web = service("web", "TCP/80", |service| {
             service["metadata"]["annotations"] =
                 json!({"svccontroller.k3s.cattle.io/tolerations": tolerations});
@@ -317,7 +321,7 @@ fn a_tainted_node_keeps_serving_and_a_warning_says_how_to_close_its_ports() {
         let found = outcome("edge", effect, tolerations);
         let start = format!("10.0.0.1[node a serves this Service despite its taint edge:{effect}.");
         assert!(
-            found.starts_with(&start) && found.contains(EXCLUDE_LABEL),
+            found.starts_with(&start) && found.contains(&format!("node a {ENFORCE_TAINTS}=true")),
             "{found}"
         );
     }
@@ -338,16 +342,11 @@ fn a_tainted_node_keeps_serving_and_a_warning_says_how_to_close_its_ports() {
 }
 
 #[test]
-fn a_migrated_node_serves_only_the_services_that_tolerate_its_taints() {
+fn a_node_serves_only_the_services_that_tolerate_its_taints() {
     let mut tainted = node("a", "10.0.0.1", json!({}), "");
     let edited = Arc::make_mut(&mut tainted);
     let spec = json!({"taints": [{"key": "edge", "effect": "NoSchedule"}]});
     edited.spec = serde_json::from_value(spec).unwrap();
-    let annotations = edited.metadata.annotations.get_or_insert_default();
-    annotations.insert(
-        "sampan.io/enforce-load-balancer-taints".to_owned(),
-        "true".to_owned(),
-    );
 
     for (tolerations, expected) in [("[]", ""), ("[{key: edge}]", "10.0.0.1")] {
         let web = service("web", "TCP/80", |service| {
@@ -356,4 +355,35 @@ fn a_migrated_node_serves_only_the_services_that_tolerate_its_taints() {
         });
         assert_eq!(on_nodes(&[web], &[Arc::clone(&tainted)]), [expected]);
     }
+}
+
+#[test]
+fn an_upgraded_node_ignores_its_taints_only_if_they_would_close_a_port() {
+    let tainted = |release: &str, annotations: Value| -> Arc<Node> {
+        object(json!({
+            "metadata": {"name": "a", "annotations": annotations},
+            "spec": {"taints": [{"key": "edge", "effect": "NoSchedule"}]},
+            "status": {"nodeInfo": {"kubeletVersion": format!("v1.37.2+{release}")}},
+        }))
+    };
+    let old = tainted("sampan0.8.0", json!({}));
+    assert!(exposure::needs_annotation(&old));
+    for decided in [
+        tainted("sampan0.8.0", json!({ENFORCE_TAINTS: "true"})),
+        tainted("sampan0.9.0", json!({})),
+        tainted("k3s1", json!({})),
+    ] {
+        assert!(!exposure::needs_annotation(&decided));
+    }
+
+    let can_enforce = |change: fn(&mut Value)| {
+        let web = Arc::unwrap_or_clone(service("web", "TCP/80", change));
+        exposure::can_enforce_taints(&old, &[web])
+    };
+    assert!(!can_enforce(|_| {}));
+    assert!(can_enforce(|web| web["spec"]["type"] = json!("ClusterIP")));
+    assert!(can_enforce(|web| {
+        web["metadata"]["annotations"] =
+            json!({"svccontroller.k3s.cattle.io/tolerations": "[{key: edge}]"});
+    }));
 }

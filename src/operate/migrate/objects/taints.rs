@@ -1,4 +1,4 @@
-//! Keeps load balancers off the tainted nodes on which k3s has not opened them.
+//! Keeps load balancers on the tainted nodes on which k3s has opened them.
 
 use sampan_api::meta;
 use sampan_types::keys;
@@ -9,7 +9,7 @@ use super::{Object, items, text};
 const SERVICE_LABEL: &str = "svccontroller.k3s.cattle.io/svcname";
 
 /// `replaced` has k3s's own objects.
-pub(super) fn enforce(kept: &mut [Object], replaced: &[Object]) {
+pub(super) fn keep_open_ports(kept: &mut [Object], replaced: &[Object]) {
     let of_load_balancers = |kind: &'static str| {
         replaced
             .iter()
@@ -24,7 +24,7 @@ pub(super) fn enforce(kept: &mut [Object], replaced: &[Object]) {
         let serves_all =
             load_balancers > 0 && pods.iter().filter(is_here).count() >= load_balancers;
         node.edit(|tree| {
-            if !serves_all && !items(tree, &["spec", "taints"]).is_empty() {
+            if serves_all && !items(tree, &["spec", "taints"]).is_empty() {
                 meta::set(
                     tree,
                     &[
@@ -32,7 +32,7 @@ pub(super) fn enforce(kept: &mut [Object], replaced: &[Object]) {
                         "annotations",
                         keys::ENFORCE_LOAD_BALANCER_TAINTS,
                     ],
-                    "true",
+                    "false",
                 );
             }
         });

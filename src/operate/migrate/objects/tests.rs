@@ -364,7 +364,7 @@ fn a_tainted_node_without_load_balancers_stays_without() {
     let (plan, _) = run(objects, &[], &[]);
     let enforces = ["closed", "serving", "plain"].map(|name| {
         let node = tree(&plan, &format!("Node {name}"));
-        node["metadata"]["annotations"]["sampan.io/enforce-load-balancer-taints"] == "true"
+        node["metadata"]["annotations"]["sampan.io/enforce-load-balancer-taints"] != "false"
     });
-    assert_eq!(enforces, [true, false, false]);
+    assert_eq!(enforces, [true, false, true]);
 }

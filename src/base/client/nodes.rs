@@ -51,6 +51,21 @@ pub fn addresses(node: &Node) -> Vec<IpAddr> {
     found
 }
 
+/// The addresses to give to clients: of each IP family the external ones, or else the internal ones.
+pub fn published_addresses(node: &Node) -> Vec<IpAddr> {
+    let all = node.status.iter().flat_map(|status| &status.addresses);
+    let external = all.flatten().filter(|entry| entry.type_ == "ExternalIP");
+    let external: Vec<IpAddr> = external
+        .filter_map(|entry| entry.address.parse().ok())
+        .collect();
+
+    let mut published = addresses(node);
+    published.retain(|ip| {
+        external.contains(ip) || external.iter().all(|other| other.is_ipv4() != ip.is_ipv4())
+    });
+    published
+}
+
 /// A port of the node that a Pod has claimed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {

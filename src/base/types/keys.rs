@@ -159,6 +159,8 @@ pub const LOAD_BALANCER_OTHER_ADDRESSES: &str = "sampan.io/load-balancer-other-a
 pub const LOAD_BALANCER_POOL: &str = "sampan.io/load-balancer-pool";
 /// On a Node: its report of the ports of load balancers.
 pub const LOAD_BALANCER_PORTS: &str = "sampan.io/load-balancer-ports";
+/// Set on a Service that also answers at [addresses that it does not list](crate::load_balancer).
+pub const LOAD_BALANCER_UNLISTED_CONDITION: &str = "sampan.io/LoadBalancerUnlisted";
 pub const POD_NETWORK: &str = "sampan.io/pod-network";
 /// On the source of a route: the `wan` and `metered` nodes that get its Secrets, with commas between.
 pub const SERVE_ON: &str = "sampan.io/serve-on";

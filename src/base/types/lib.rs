@@ -8,6 +8,7 @@ pub mod certificate;
 pub mod crd;
 pub mod inventory;
 pub mod keys;
+pub mod load_balancer;
 pub mod project_start;
 pub mod reboot;
 pub mod release;

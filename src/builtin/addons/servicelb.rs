@@ -23,6 +23,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use sampan_client::{ObjectKey, Reconciler};
 use sampan_types::keys;
+use sampan_types::load_balancer::{self, UnlistedAddress};
 
 /// The condition's reasons.
 const FROM_NODES: &str = "NodeAddresses";
@@ -41,6 +42,7 @@ type PoolReport = BTreeMap<IpAddr, crate::announce::Status>;
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Assignment {
     addresses: Vec<IpAddr>,
+    unlisted: Vec<UnlistedAddress>,
     /// Reasons and messages of events.
     warnings: Vec<(&'static str, String)>,
 }
@@ -84,9 +86,12 @@ fn external_addresses(service: &Service) -> Vec<IpAddr> {
         .spec
         .iter()
         .flat_map(|spec| spec.external_ips.iter().flatten());
+    let listed = addresses(service);
+    let unlisted = load_balancer::parse_unlisted(load_balancer::message_of(service), &listed);
     named
         .filter_map(|text| text.parse().ok())
-        .chain(addresses(service))
+        .chain(listed)
+        .chain(unlisted)
         .collect()
 }
 

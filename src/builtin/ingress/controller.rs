@@ -181,7 +181,9 @@ impl Reconcile for Controller {
             .as_ref()
             .ok()
             .filter(|all| !all.is_empty() && !serving.is_empty());
-        let addresses = addresses.cloned().unwrap_or_else(|| addresses_of(&serving));
+        let addresses = addresses
+            .cloned()
+            .unwrap_or_else(|| published_addresses_of(&serving));
         let ours = [
             addresses_of(&all),
             pooled.as_ref().cloned().unwrap_or_default(),
@@ -208,7 +210,7 @@ impl Reconcile for Controller {
             result =
                 result.and(reservation::update(&table, &snapshot.ingresses, &api.client).await);
         }
-        let of_nodes = addresses_of(&serving);
+        let of_nodes = published_addresses_of(&serving);
         for ingress in &snapshot.ingresses {
             let key = ObjectKey::of(&ingress.metadata);
             let wanted = match self.served.contains(&key) {
@@ -249,6 +251,14 @@ fn is_about_unused_setting(finding: &Finding) -> bool {
 fn addresses_of(all: &[Arc<Node>]) -> Vec<String> {
     all.iter()
         .flat_map(|node| nodes::addresses(node))
+        .map(|ip| ip.to_string())
+        .collect()
+}
+
+/// What the status of a route lists for these nodes.
+fn published_addresses_of(all: &[Arc<Node>]) -> Vec<String> {
+    all.iter()
+        .flat_map(|node| nodes::published_addresses(node))
         .map(|ip| ip.to_string())
         .collect()
 }

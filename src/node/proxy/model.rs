@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sampan_client::nodes;
 use sampan_netlink::nft::Family;
 use sampan_netlink::nft::build::{SCTP, TCP, UDP};
-use sampan_types::keys;
+use sampan_types::{keys, load_balancer};
 
 use crate::settings::{Node, NodeTopology, OtherAddresses};
 use crate::source_ranges;
@@ -294,7 +294,13 @@ fn load_balancer_ips(service: &Service, family: Family) -> Vec<IpAddr> {
         .flatten()
         .filter(|i| i.ip_mode.as_deref() != Some("Proxy"))
         .filter_map(|i| i.ip.as_ref());
-    parse_addresses(ours, family)
+    let mut addresses = parse_addresses(ours, family);
+    for ip in load_balancer::parse_unlisted(load_balancer::message_of(service), &addresses) {
+        if is_of(ip, family) && !addresses.contains(&ip) {
+            addresses.push(ip);
+        }
+    }
+    addresses
 }
 
 fn is_of(address: IpAddr, family: Family) -> bool {
@@ -542,6 +548,20 @@ mod tests {
         };
         assert_eq!(ready(&["n2"]), ["10.42.3.2"]);
         assert_eq!(ready(&["n2", "n3"]), ["10.42.2.2", "10.42.3.2"]);
+    }
+
+    #[test]
+    fn a_load_balancer_answers_at_the_internal_addresses_behind_a_listed_one() {
+        let spec =
+            json!({"type": "LoadBalancer", "clusterIP": "10.43.0.9", "ports": [{"port": 80}]});
+        let mut service = service(spec);
+        let conditions = json!([{"type": keys::LOAD_BALANCER_UNLISTED_CONDITION, "status": "True", "reason": "NodeAddresses",
+            "message": "10.0.0.1 behind 203.0.113.1, 10.0.0.2 behind 203.0.113.9", "lastTransitionTime": "2020-01-01T00:00:00Z"}]);
+        service.status.as_mut().unwrap().conditions = serde_json::from_value(conditions).unwrap();
+        assert_eq!(
+            service_ports(&service, Family::Ip)[0].load_balancer_ips,
+            ["203.0.113.1", "10.0.0.1"].map(|ip| ip.parse::<IpAddr>().unwrap())
+        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, PortStatus, Service}
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use sampan_client::warnings::Warnings;
 use sampan_client::{Client, Error, ListParams, ObjectKey, Patch, Reconcile, Reconciler, Recorder};
-use sampan_types::keys;
+use sampan_types::{keys, load_balancer};
 use sampan_util::Shutdown;
 use serde_json::json;
 use tokio::time::Instant;
@@ -50,7 +50,7 @@ pub async fn run(client: Client, settings: Settings, stop: Shutdown) {
 /// Takes our addresses back, so that another load balancer can assign its own.
 pub async fn clean_up(client: &Client) -> Result<(), Error> {
     for service in client.list::<Service>(None, &ListParams::default()).await? {
-        write(client, &service, &[], FROM_NODES).await?;
+        write(client, &service, &Assignment::default(), FROM_NODES).await?;
     }
     Ok(())
 }
@@ -84,11 +84,11 @@ impl Reconcile for Controller {
             FROM_POOL
         };
         let mut result = Ok(());
-        for (service, assignment) in managed.iter().chain(&others).zip(assignments) {
-            for (reason, message) in assignment.warnings {
+        for (service, mut assignment) in managed.iter().chain(&others).zip(assignments) {
+            for (reason, message) in assignment.warnings.drain(..) {
                 self.warnings.raise(&**service, reason, message);
             }
-            match write(&api.client, service, &assignment.addresses, reason).await {
+            match write(&api.client, service, &assignment, reason).await {
                 // The next reconcile must see this address as taken.
                 Ok(Some(revision)) => lister.wait_for(revision).await,
                 other => result = result.and(sampan_client::unless_gone(other)),
@@ -178,9 +178,11 @@ impl Controller {
 async fn write(
     client: &Client,
     service: &Service,
-    addresses: &[IpAddr],
+    assignment: &Assignment,
     reason: &str,
 ) -> Result<Option<u64>, Error> {
+    let addresses = &assignment.addresses;
+    let unlisted = load_balancer::message(&assignment.unlisted);
     let ports = service
         .spec
         .iter()
@@ -201,7 +203,7 @@ async fn write(
         None => wanted.is_empty(),
         Some(ours) => !wanted.is_empty() && ours.reason == reason && entries(service) == wanted,
     };
-    if is_current {
+    if is_current && load_balancer::message_of(service) == unlisted {
         return Ok(None);
     }
     let mut conditions = service
@@ -209,15 +211,20 @@ async fn write(
         .clone()
         .and_then(|status| status.conditions)
         .unwrap_or_default();
-    conditions.retain(|other| other.type_ != keys::LOAD_BALANCER_CONDITION);
-    conditions.extend((!wanted.is_empty()).then(|| Condition {
-        type_: keys::LOAD_BALANCER_CONDITION.to_owned(),
-        status: "True".to_owned(),
-        reason: reason.to_owned(),
-        message: listed(addresses),
-        last_transition_time: crate::now(),
-        observed_generation: None,
-    }));
+    for (type_, message) in [
+        (keys::LOAD_BALANCER_CONDITION, listed(addresses)),
+        (keys::LOAD_BALANCER_UNLISTED_CONDITION, unlisted),
+    ] {
+        conditions.retain(|other| other.type_ != type_);
+        conditions.extend((!message.is_empty()).then(|| Condition {
+            type_: type_.to_owned(),
+            status: "True".to_owned(),
+            reason: reason.to_owned(),
+            message,
+            last_transition_time: crate::now(),
+            observed_generation: None,
+        }));
+    }
     let mut patch = json!({
         "metadata": {"resourceVersion": service.metadata.resource_version},
         "status": {"conditions": conditions},

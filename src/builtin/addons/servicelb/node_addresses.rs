@@ -7,6 +7,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service};
 use sampan_client::{ObjectKey, nodes, site};
 use sampan_types::keys;
+use sampan_types::load_balancer::UnlistedAddress;
+use sampan_types::release::{self, Release};
 
 use super::{
     Assignment, PortReport, entries, exposure, external_addresses, has_family, is_selected,
@@ -41,6 +43,32 @@ fn is_cut_off(node: &Node, all: &[Arc<Node>]) -> bool {
     is_silent
         && (site::is_remote(node) || nodes::addresses(node).first().is_some_and(is_private))
         && site::is_behind_uplink(node, all)
+}
+
+/// Lists the node's published addresses. The Service answers at its other ones too.
+fn add_addresses(assignment: &mut Assignment, service: &Service, node: &Node) {
+    let mut own = nodes::addresses(node);
+    own.retain(|ip| has_family(service, *ip));
+    // Expires in 0.10: the proxy of 0.8 serves only listed addresses.
+    let published = match release::require(node, Release::new(0, 9)) {
+        Ok(()) => nodes::published_addresses(node),
+        Err(_) => own.clone(),
+    };
+
+    for address in own {
+        if !published.contains(&address) {
+            let is_same_family = |ip: &&IpAddr| ip.is_ipv4() == address.is_ipv4();
+            let external = published.iter().find(is_same_family);
+            assignment
+                .unlisted
+                .extend(external.map(|external| UnlistedAddress {
+                    internal: address,
+                    external: *external,
+                }));
+        } else if !assignment.addresses.contains(&address) {
+            assignment.addresses.push(address);
+        }
+    }
 }
 
 /// `wishes` are oldest first, and the result is in their order. `others` are the Services that we do not manage.
@@ -122,9 +150,7 @@ pub(super) fn assign(
             if (is_serving || is_serving_its_site)
                 && wanted.iter().all(|port| report.contains_key(port))
             {
-                assignment
-                    .addresses
-                    .extend(own.iter().filter(|ip| has_family(service, **ip)));
+                add_addresses(assignment, service, node);
                 assignment
                     .warnings
                     .extend(exposure::tainted_node(service, node));

@@ -387,3 +387,40 @@ fn an_upgraded_node_ignores_its_taints_only_if_they_would_close_a_port() {
             json!({"svccontroller.k3s.cattle.io/tolerations": "[{key: edge}]"});
     }));
 }
+
+#[test]
+fn an_external_address_is_listed_instead_of_the_internal_one_of_its_family() {
+    let behind_router = |name: &str, internal: &str, release: &str| {
+        let mut node = node(name, internal, json!({}), "");
+        let mut status = json!(node.status);
+        status["nodeInfo"] = json!({"kubeletVersion": format!("v1.37.2+sampan{release}")});
+        status["addresses"] = json!([
+            {"type": "InternalIP", "address": internal},
+            {"type": "InternalIP", "address": format!("fd00::{name}")},
+            {"type": "ExternalIP", "address": "203.0.113.1"},
+        ]);
+        Arc::make_mut(&mut node).status = serde_json::from_value(status).unwrap();
+        node
+    };
+    let nodes = [
+        behind_router("a", "10.0.0.1", "0.9.0"),
+        behind_router("b", "10.0.0.2", "0.9.0"),
+        behind_router("c", "10.0.0.3", "0.8.0"),
+        node("d", "10.0.0.4", json!({}), ""),
+    ];
+    let request = AddressRequest {
+        service: service("web", "TCP/80", |web| {
+            web["spec"]["ipFamilies"] = json!(["IPv4", "IPv6"]);
+        }),
+        endpoint_nodes: None,
+    };
+    let assignment = node_addresses::assign(&[request], &[], &nodes, INGRESS).remove(0);
+    assert_eq!(
+        listed(&assignment.addresses),
+        "203.0.113.1, fd00::a, fd00::b, 10.0.0.3, fd00::c, 10.0.0.4"
+    );
+    assert_eq!(
+        load_balancer::message(&assignment.unlisted),
+        "10.0.0.1 behind 203.0.113.1, 10.0.0.2 behind 203.0.113.1"
+    );
+}

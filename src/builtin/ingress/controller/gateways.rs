@@ -13,7 +13,7 @@ use sampan_types::keys;
 use serde_json::{Value, json};
 
 use self::status::{Exposure, Stamp};
-use super::{addresses_of, unless_gone};
+use super::{published_addresses_of, unless_gone};
 use crate::class;
 use crate::objects::{CustomObject, Kind};
 use crate::ports::open_ports;
@@ -47,7 +47,7 @@ fn shared_addresses(gateway: &Gateway, cluster: &Cluster<'_>) -> Vec<String> {
     // The ingress's address from the pool has no other ports.
     match !sockets.is_empty() && sockets.iter().all(|one| Listener::STANDARD.contains(one)) {
         true => cluster.addresses.to_vec(),
-        false => addresses_of(&listening(
+        false => published_addresses_of(&listening(
             cluster.ready,
             &sockets.iter().map(|one| one.port).collect(),
         )),

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use sampan_message::command;
 use sampan_reasons::api_server::ProxyFailure;
+use sampan_types::keys;
+use sampan_types::load_balancer::parse_unlisted;
 use serde::Deserialize as _;
 use serde_json::Value;
 
@@ -105,10 +107,14 @@ pub(super) fn external_addresses(service: &Value) -> Vec<IpAddr> {
         .list("status.loadBalancer.ingress")
         .iter()
         .map(|one| &one["ip"]);
-    assigned
+    let mut addresses: Vec<IpAddr> = assigned
         .chain(service.list("spec.externalIPs"))
         .filter_map(|one| one.as_str()?.parse().ok())
-        .collect()
+        .collect();
+    if let Some(unlisted) = service.condition(keys::LOAD_BALANCER_UNLISTED_CONDITION) {
+        addresses.extend(parse_unlisted(unlisted.text("message"), &addresses));
+    }
+    addresses
 }
 
 /// Whether the built-in load balancer has assigned an address from its pool.

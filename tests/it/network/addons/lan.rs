@@ -119,11 +119,17 @@ impl Lan {
 
     /// Does not wait for the server, which may be down.
     pub fn agent_alone(&self, index: usize, server: &Sampan) -> Sampan {
+        self.agent_with(index, server, &[])
+    }
+
+    /// Like [`Self::agent_alone`], with further options.
+    pub fn agent_with(&self, index: usize, server: &Sampan, options: &[&str]) -> Sampan {
         let token = format!(
             "--token-file={}",
             server.data_dir.join("server/node-token").display()
         );
-        self.start("agent", index, &["--server=https://10.98.0.1", &token])
+        let joining = ["--server=https://10.98.0.1", &token];
+        self.start("agent", index, &[&joining, options].concat())
     }
 
     fn start(&self, role: &str, index: usize, options: &[&str]) -> Sampan {

@@ -59,6 +59,9 @@ fn volumes_load_balancers_and_ingresses_work_without_options() {
     home::check(&lan, &server);
     load_balancers_keep_the_client_address_and_name_conflicts(&lan, &server);
     a_rolling_update_loses_no_request(&lan, &server);
+    agent.terminate();
+    agent = lan.agent_with(1, &server, &["--node-external-ip=203.0.113.2"]);
+    an_external_address_is_listed_and_a_taint_closes_the_ports(&lan, &server);
     deletion_frees_the_volume_and_the_ports(&lan, &server, &agent);
 }
 
@@ -190,6 +193,29 @@ fn load_balancers_keep_the_client_address_and_name_conflicts(lan: &Lan, server: 
         "[10.98.0.2]",
     );
     run(&mut server.kubectl("delete service direct git http second"));
+}
+
+/// Node b has the external address 203.0.113.2.
+fn an_external_address_is_listed_and_a_taint_closes_the_ports(lan: &Lan, server: &Sampan) {
+    let options = "--type=LoadBalancer --port=8001 --target-port=8080";
+    run(&mut server.kubectl(&format!("expose service web --name=public {options}")));
+    let lists = |object: &str, addresses: &str| {
+        let query = format!("get {object} -o jsonpath=[{{.status.loadBalancer.ingress[*].ip}}]");
+        shows(server, &query, addresses);
+    };
+    lists("service public", "[10.98.0.1 203.0.113.2]");
+    lists("ingress web", "[10.98.0.1 203.0.113.2]");
+    eventually("the internal address still answers", || {
+        lan.on_client("curl -fsS -m 5 http://10.98.0.2:8001/")
+    });
+
+    run(&mut server.kubectl("taint node b edge=true:NoSchedule"));
+    lists("service public", "[10.98.0.1]");
+    eventually("the tainted node's port is closed", || {
+        lan.on_client("! curl -sS -m 5 http://10.98.0.2:8001/")
+    });
+    run(&mut server.kubectl("taint node b edge-"));
+    run(&mut server.kubectl("delete service public"));
 }
 
 /// The Pods exit at once on SIGTERM, without the pause that a Service alone needs.

@@ -105,7 +105,7 @@ fn a_shared_claim_stays_prepared_over_an_offline_boot_until_its_last_pod_ends() 
     let until = |machine: &PoweredMachine, line: &str| {
         eventually(line, || machine.try_shell(&format!("sleep 0.5; {line}")))
     };
-    // containerd 1.6 would ignore the device, so there the containers must wait. The long run has containerd 2.
+    // containerd 1.6 would ignore the device, so there the containers must wait.
     let has_cdi = !agent.shell("containerd --version").contains(" 1.6.");
     let both_have_it = "test $(grep -lsz ^GPU=g0 /proc/[0-9]*/environ | wc -l) = 2";
 

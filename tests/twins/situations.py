@@ -191,8 +191,9 @@ def services_sharing_sysctls(situation: Situation) -> set[str]:
 
 def services_with_secret_below_tmpfs(situation: Situation) -> set[str]:
     """Only those that have the secret under Sampan, and lack it under Docker."""
-    theirs, ours = (find(facts, r"(Files/\w+): line=/run/secrets/token ") for facts in (situation.theirs, situation.ours))
-    return (ours - theirs) & {f"Files/{step.name}" for step in situation.steps if "/run" in step.arguments.get("tmpfs", [])}
+    pattern = r"(Files/\w+): line=/run/secrets/token "
+    with_tmpfs = {f"Files/{step.name}" for step in situation.steps if "/run" in step.arguments.get("tmpfs", [])}
+    return (find(situation.ours, pattern) - find(situation.theirs, pattern)) & with_tmpfs
 
 
 def services_with_owned_secret(situation: Situation) -> set[str]:

@@ -176,13 +176,14 @@ fn a_definition_is_served_like_any_other_kind() {
 }
 
 fn long_unknown_names_are_shortened(plane: &ControlPlane) {
-    let name = "x".repeat(500_000);
-    for (version, kind) in [("example.test/v1", "Boat"), ("v1", "Service")] {
-        let object = serde_json::json!({"apiVersion": version, "kind": kind, "metadata": {"name": "long"}, "spec": {&name: 1}});
-        for arguments in [&[][..], &["--server-side"]] {
+    // Server-side apply reads YAML, whose keys end at 1,024 characters.
+    for (length, arguments) in [(500_000, &[][..]), (1000, &["--server-side"])] {
+        let name = "x".repeat(length);
+        for (version, kind) in [("example.test/v1", "Boat"), ("v1", "Service")] {
+            let object = serde_json::json!({"apiVersion": version, "kind": kind, "metadata": {"name": "long"}, "spec": {&name: 1}});
             let found = refusal(plane, &object.to_string(), arguments);
             assert!(
-                found.contains("xxx...") && found.len() < 2000,
+                found.contains("xxx...") && found.len() < 1000,
                 "{kind} {arguments:?}: {found:.2000}"
             );
         }

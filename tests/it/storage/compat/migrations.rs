@@ -58,7 +58,11 @@ fn add_tainted_nodes(plane: &ControlPlane) {
     ]});
     let file = plane.sampan.data_dir.with_file_name("tainted.json");
     std::fs::write(&file, list.to_string()).unwrap();
-    run(&mut plane.kubectl_as(ADMIN_TOKEN, &format!("create -f {}", file.display())));
+    // kubectl would ask for all fields of `nodeInfo`.
+    run(&mut plane.kubectl_as(
+        ADMIN_TOKEN,
+        &format!("create --validate=false -f {}", file.display()),
+    ));
 }
 
 fn assert_only_the_old_node_ignores_its_taint(plane: &ControlPlane) {

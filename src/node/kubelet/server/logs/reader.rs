@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 const STEP: usize = 32 << 10;
 /// Longer lines cannot come from the runtime, which splits at 16 KiB.
@@ -27,6 +28,8 @@ const CLOSED_POLL: Duration = Duration::from_secs(1);
 /// Status poll interval for a silent container, which may have closed its output before the
 /// request.
 const QUIET_POLL: Duration = Duration::from_secs(10);
+/// How long a followed log waits for the end of a line, before the other stream's lines go on.
+const MAX_HOLD: Duration = Duration::from_secs(1);
 
 pub type Sender = mpsc::Sender<io::Result<Bytes>>;
 
@@ -95,6 +98,7 @@ impl LogSource {
         // It may have ended before we began to watch.
         let mut ended = !follow.is_running().await;
         let mut poll = QUIET_POLL;
+        let mut holding_since: Option<Instant> = None;
         loop {
             if !lines.drain(&mut file, sender).await? {
                 return Ok(());
@@ -103,8 +107,14 @@ impl LogSource {
                 lines.finish(sender).await;
                 return Ok(());
             }
+            if holding_since.is_some_and(|since| since.elapsed() >= MAX_HOLD) {
+                lines.release(sender).await;
+            }
+            let is_holding = lines.selection.is_holding();
+            holding_since = is_holding.then(|| holding_since.unwrap_or_else(Instant::now));
+            let wait = if is_holding { MAX_HOLD } else { poll };
             match self
-                .next_change(follow, &watch, &file, poll, sender)
+                .next_change(follow, &watch, &file, wait, sender)
                 .await?
             {
                 None => return Ok(()),
@@ -225,11 +235,21 @@ impl Lines {
         }
     }
 
-    /// Sends the unterminated last line, at the end of the log.
+    /// Sends the unterminated last line and what is held back, at the end of the log.
     async fn finish(&mut self, sender: &Sender) {
         let all = self.rest.len();
         if all > 0 {
             self.show(all, sender).await;
+        }
+        self.release(sender).await;
+    }
+
+    async fn release(&mut self, sender: &Sender) {
+        let mut out = Vec::new();
+        self.selection.release(&mut out);
+        if !out.is_empty() {
+            // Sending fails only if the client has disconnected.
+            drop(sender.send(Ok(out.into())).await);
         }
     }
 
@@ -300,6 +320,13 @@ mod tests {
             text.push_str(std::str::from_utf8(&piece.unwrap()).unwrap());
         }
         text
+    }
+
+    #[tokio::test]
+    async fn a_log_that_ends_within_a_line_keeps_the_other_streams_lines() {
+        let log = "2026-01-01T00:00:01Z stdout P a\n2026-01-01T00:00:01Z stderr F b\n";
+        assert_eq!(read(log, None).await, "ab\n");
+        assert_eq!(read(log, Some(2)).await, "ab\n");
     }
 
     #[tokio::test]

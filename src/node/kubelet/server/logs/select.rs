@@ -4,7 +4,13 @@ use super::entry::LogEntry;
 use super::{LogOptions, LogStream};
 use jiff::Timestamp;
 
+/// How much of one stream waits for the end of the other's line.
+const MAX_HELD_BYTES: usize = 1 << 20;
+
 /// Takes lines of a log in their order and yields what is to be sent.
+///
+/// The runtime splits a long line into entries, and those of the other stream may come between them. They are held back
+/// until that line is whole.
 #[derive(Debug, Clone)]
 pub struct LogFilter {
     stream: LogStream,
@@ -13,8 +19,10 @@ pub struct LogFilter {
     remaining: u64,
     /// Without `follow`, `tailLines` also excludes what is written while the log is read.
     remaining_lines: u64,
-    /// The next entry starts a line, and so gets the timestamp prefix.
-    at_line_start: bool,
+    /// The stream whose line is unfinished. Without one, the next entry starts a line, and so gets the timestamp prefix.
+    open_line: Option<LogStream>,
+    /// Entries of the other stream, as in the log.
+    held: Vec<u8>,
 }
 
 impl LogFilter {
@@ -28,7 +36,8 @@ impl LogFilter {
                 .tail_lines
                 .filter(|_| !options.follow)
                 .unwrap_or(u64::MAX),
-            at_line_start: true,
+            open_line: None,
+            held: Vec::new(),
         }
     }
 
@@ -42,9 +51,33 @@ impl LogFilter {
             return;
         }
         self.remaining_lines -= 1;
-        let begins = self.at_line_start;
-        self.at_line_start = entry.content.ends_with(b"\n");
-        if !self.wants(&entry) {
+        if self.open_line.is_some_and(|open| open != stream_of(&entry)) {
+            self.held.extend_from_slice(line);
+        } else {
+            self.show(&entry, out);
+        }
+        if self.open_line.is_none() || self.held.len() > MAX_HELD_BYTES {
+            self.release(out);
+        }
+    }
+
+    pub fn is_holding(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Appends what is held back, even if the other stream's line is still unfinished.
+    pub fn release(&mut self, out: &mut Vec<u8>) {
+        let held = std::mem::take(&mut self.held);
+        let lines = held.split_inclusive(|byte| *byte == b'\n');
+        for entry in lines.filter_map(LogEntry::parse) {
+            self.show(&entry, out);
+        }
+    }
+
+    fn show(&mut self, entry: &LogEntry<'_>, out: &mut Vec<u8>) {
+        let begins = self.open_line.is_none();
+        self.open_line = (!entry.content.ends_with(b"\n")).then(|| stream_of(entry));
+        if !self.wants(entry) {
             return;
         }
         if self.timestamps && begins {
@@ -59,11 +92,7 @@ impl LogFilter {
     }
 
     fn wants(&self, entry: &LogEntry<'_>) -> bool {
-        let stream = match self.stream {
-            LogStream::All => true,
-            LogStream::Stdout => !entry.is_stderr,
-            LogStream::Stderr => entry.is_stderr,
-        };
+        let stream = self.stream == LogStream::All || self.stream == stream_of(entry);
         let old = |since| entry.timestamp().is_some_and(|time| time < since);
         stream && !self.since.is_some_and(old)
     }
@@ -73,6 +102,14 @@ impl LogFilter {
         let bytes = &bytes[..bytes.len().min(fitting)];
         out.extend_from_slice(bytes);
         self.remaining -= bytes.len() as u64;
+    }
+}
+
+fn stream_of(entry: &LogEntry<'_>) -> LogStream {
+    if entry.is_stderr {
+        LogStream::Stderr
+    } else {
+        LogStream::Stdout
     }
 }
 
@@ -135,6 +172,38 @@ mod tests {
              2026-01-01T00:00:02.000000000Z two\n\
              2026-01-01T00:00:04.000000000Z bad\n"
         );
+    }
+
+    fn add_all(selection: &mut LogFilter, entries: &[&str]) -> String {
+        let mut out = Vec::new();
+        for entry in entries {
+            let line = format!("2026-01-01T00:00:01Z {entry}\n");
+            selection.add(line.as_bytes(), &mut out);
+        }
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn a_line_of_the_other_stream_does_not_split_a_long_one() {
+        let entries = [
+            "stdout P a",
+            "stderr F 1",
+            "stderr P 2",
+            "stdout F b",
+            "stdout F c",
+            "stderr F 3",
+        ];
+        let mut selection = LogFilter::new(&LogOptions::default());
+        assert_eq!(add_all(&mut selection, &entries), "ab\n1\n23\nc\n");
+    }
+
+    #[test]
+    fn a_line_that_never_ends_holds_back_only_so_much() {
+        let mut selection = LogFilter::new(&LogOptions::default());
+        let long = format!("stderr F {}", "x".repeat(MAX_HELD_BYTES));
+        assert_eq!(add_all(&mut selection, &["stdout P a", "stderr F 1"]), "a");
+        assert!(add_all(&mut selection, &[&long]).starts_with("1\nxxx"));
+        assert_eq!(add_all(&mut selection, &["stderr F 2"]), "2\n");
     }
 
     #[test]

@@ -33,8 +33,8 @@ for signal in TERM INT QUIT USR1; do trap "stop $signal" $signal; done
 trap 'note crashed; exit 1' USR2
 trap 'note finished; exit 0' ALRM
 
-# Only a container's first start is in the order of `depends_on`.
-if [ ! -e "/state/$name.journal" ] && [ -w /state ]; then
+# Only a container's first start is in the order of `depends_on`. One that cannot write its journal does not know which that is.
+if [ ! -e "/state/$name.journal" ] && true 2>/dev/null >>"/state/$name.journal"; then
     [ -z "${AWAITS:-}" ] || say "at first, $AWAITS answers: $(reaches "$AWAITS:8080")"
     [ -z "${AWAITS_TASK:-}" ] || say "at first, the task is done: $(can test -e /shared/task.done)"
 fi

@@ -75,9 +75,26 @@ pub(super) fn choose(
     let ending = records
         .iter()
         .find(|record| fits(record) && is_ending(record));
-    ending.map_or(Choice::Create, |record| {
-        Choice::WaitFor(record.holder.clone())
-    })
+    if let Some(record) = ending {
+        return Choice::WaitFor(record.holder.clone());
+    }
+
+    // It may still have a port of the host or a device. Several replicas are replaced in turn, and run side by side anyway.
+    let mut predecessors = records
+        .iter()
+        .filter(|record| is_recreated_as(record, wanted) && occupancy(record) != Occupancy::Free);
+    match (predecessors.next(), predecessors.next()) {
+        (Some(only), None) if is_ending(only) => Choice::WaitFor(only.holder.clone()),
+        _ => Choice::Create,
+    }
+}
+
+/// Whether both are the same container of a service, before and after a recreation. That of a `run` has no incarnation.
+fn is_recreated_as(old: &Record, new: &Record) -> bool {
+    let incarnations = old.incarnation.as_ref().zip(new.incarnation.as_ref());
+    incarnations.is_some_and(|(old, new)| old != new)
+        && (&old.namespace, &old.service, &old.container, old.ordinal)
+            == (&new.namespace, &new.service, &new.container, new.ordinal)
 }
 
 /// Whether Docker would have removed a free container. `service` is its headless Service, and `records` includes it.
@@ -138,9 +155,8 @@ mod tests {
             Choice::WaitFor(ending.holder.clone())
         );
 
-        let changes: [fn(&mut Record); 6] = [
+        let changes: [fn(&mut Record); 5] = [
             |other| other.ordinal = Some(1),
-            |other| other.incarnation = Some("uid/2".to_owned()),
             |other| other.incarnation = None,
             |other| other.namespace.push('2'),
             |other| other.service.push('2'),
@@ -151,6 +167,21 @@ mod tests {
             change(&mut other);
             assert_eq!(choice(&other, &[&gone, &ending]), Choice::Create);
         }
+    }
+
+    #[test]
+    fn a_recreated_container_starts_empty_once_its_only_predecessor_has_stopped() {
+        let [mut new, gone, ending, running] = ["new", "gone", "ending", "running"].map(record);
+        new.incarnation = Some("uid/2".to_owned());
+        assert_eq!(
+            choice(&new, &[&gone, &ending]),
+            Choice::WaitFor(ending.holder.clone())
+        );
+        assert_eq!(choice(&new, &[&gone]), Choice::Create);
+        assert_eq!(choice(&new, &[&running]), Choice::Create);
+        assert_eq!(choice(&new, &[&ending, &running]), Choice::Create);
+        new.service.push('2');
+        assert_eq!(choice(&new, &[&ending]), Choice::Create);
     }
 
     #[test]

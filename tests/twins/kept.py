@@ -117,6 +117,8 @@ RACES: Conditional = {
     # Upstream looks a second after the deletion, and a simulated kubelet is faster than that.
     "The deleted Pods whose going completes a Job count as failed only if they have already ended when it looks":
         (r"status.failed=", situations.jobs_completed_by_deletion),
+    "Docker may print a line of standard error inside a long one of standard output":
+        (r"line=(\d+ characters|to stderr)$", situations.logs_split_by_docker),
 }
 
 # What a StatefulSet's Pods bear on. Other workloads are not among it.

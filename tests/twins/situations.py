@@ -217,6 +217,12 @@ def tasks_done_more_often_by_docker(situation: Situation) -> set[str]:
     return {"Log/task"} if 0 < situation.ours[fact] < situation.theirs[fact] else set()
 
 
+def logs_split_by_docker(situation: Situation) -> set[str]:
+    """The app's long line has 40,000 characters."""
+    split = r"(Log/\w+): line=(?!40000 )\d+ characters"
+    return find(situation.theirs, split) - find(situation.ours, split)
+
+
 def linked_services(situation: Situation) -> set[str]:
     return {"Network/db"} if services_with(situation, "links") else set()
 

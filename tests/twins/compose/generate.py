@@ -191,7 +191,10 @@ class History:
         used = [file for file in ("settings.ini", "settings.env", "private", "public")
                 if file.removesuffix(".ini") in str(self.services[name])]
         edit = Step("append", "File", rng.choice(used or ["settings.ini"]), settles=False)
-        return [edit, rng.choice([compose("restart"), compose("up", "-d", "--force-recreate")])]
+        recreate = compose("up", "-d", "--force-recreate")
+        # Kept: `up` restarts a service whose secret or config has changed since the last one.
+        has_copies = any("secrets" in keys or "configs" in keys for keys in self.services.values())
+        return [edit, *rng.choice([[compose("restart"), *([recreate] if has_copies else [])], [recreate]])]
 
     def repeat_up(self, name: str) -> list[Step]:
         words = self.rng.choice([[], ["--force-recreate", *([] if self.tied_to(name) else [name])]])

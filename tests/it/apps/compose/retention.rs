@@ -137,10 +137,16 @@ fn up_recreates_only_what_changed(machine: &PoweredMachine) {
 
     let starts = "sampan compose exec -T web sh -c 'wc -l </starts'";
     assert_eq!(run(machine, starts).trim(), "4");
-    run(
+    // The stopped process uses up its grace period of 10 s, for which the new container has to wait.
+    let delay = run(
         machine,
-        "MODE=b WEBS=1 sampan compose up --no-docker-check --force-recreate web",
+        "id=$(sampan compose exec -T web cat /id) began=$(date +%s)
+        kill -STOP $(grep -lsx $id /proc/[0-9]*/root/id | cut -d/ -f3)
+        MODE=b WEBS=1 sampan compose up --no-docker-check --force-recreate web >&2
+        echo $(($(sampan compose exec -T web stat -c %Y /id) - began))",
     );
+    let seconds: u32 = delay.lines().last().unwrap().parse().unwrap();
+    assert!(seconds >= 10, "{delay}");
     assert_eq!(run(machine, starts).trim(), "1");
 }
 

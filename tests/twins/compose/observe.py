@@ -58,8 +58,8 @@ def owner_facts(project: Project) -> Iterator[str]:
     status, output, errors = project.compose("logs", "--no-log-prefix")
     yield f"Command/logs: status={status}"
     for line in (output + errors).splitlines():
-        # Docker Compose clears each line first.
-        name, _, text = line.removeprefix("\x1b[2K").partition(": ")
+        # Docker Compose clears each line with a write of its own, so two services may put both before one line.
+        name, _, text = line.replace("\x1b[2K", "").partition(": ")
         if name in project.services:
             yield f"Log/{name}: line={text if len(text) < MAX_LINE_LENGTH else f'{len(text)} characters'}"
 

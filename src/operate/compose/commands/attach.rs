@@ -17,6 +17,8 @@ const AS_PID_1: &str = r#"read -r _ || exit 125; exec "$@""#;
 const ON_TERMINAL: &str =
     r#"trap : WINCH; { sleep 10 & wait; kill $!; wait; } 2>/dev/null; exec "$@""#;
 const CODE_DIGITS: usize = 3;
+/// The entrypoint of s6-overlay.
+pub(super) const S6_INIT: &str = "/init";
 
 /// The words that go before a command. The last is the marker, which is empty unless the shell writes one.
 pub(super) fn shell<'a>(
@@ -26,7 +28,7 @@ pub(super) fn shell<'a>(
 ) -> [&'a str; 4] {
     if has_terminal {
         ["/bin/sh", "-c", ON_TERMINAL, ""]
-    } else if program == Some("/init") {
+    } else if program == Some(S6_INIT) {
         ["/bin/sh", "-c", AS_PID_1, ""]
     } else {
         ["/bin/sh", "-c", AS_CHILD, marker]

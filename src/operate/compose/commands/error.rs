@@ -175,6 +175,11 @@ pub enum CommandError {
     SharedNetwork(String),
     #[error("the command's container {0}")]
     OneOff(String),
+    #[error(
+        "the command ended with status 0, but {0} may have dropped the end of its output; `{upgrade}` replaces that runtime",
+        upgrade = command!("sampan upgrade --runtime")
+    )]
+    CutOutput(String),
     #[error("the command was stopped, and its output may be incomplete")]
     Kubectl(#[source] io::Error),
     #[error("the service has no running replica {0}")]

@@ -1,8 +1,10 @@
 //! `sampan compose run`: a copy of a service, as a Pod that lasts for one command.
 //!
-//! A shell in the image holds the command back until kubectl has attached. Without one, the command is an exec.
+//! A shell in the image holds the command back until kubectl has attached. Without one, or where the runtime may cut
+//! the output of such a command, the command is an exec.
 
 mod bare;
+mod cut_output;
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -33,6 +35,54 @@ pub struct RunOptions {
     pub entrypoint: Option<String>,
     /// How the dependencies are brought up.
     pub up: UpOptions,
+}
+
+/// A way to run the command that the image or the node may not allow.
+enum Candidate {
+    /// A Pod whose shell holds the command back.
+    Held(Value),
+    /// A command line to run in an idle container.
+    Exec(Vec<String>),
+}
+
+/// A Pod that has started, and how the command's streams are carried.
+enum Connection {
+    Held(Value),
+    Exec(Value, Vec<String>),
+    Log(Value),
+}
+
+impl Connection {
+    /// Whether all output arrives even if the runtime drops what is buffered at a container's exit.
+    fn is_whole(&self) -> bool {
+        match self {
+            Self::Held(pod) => !marker(pod).is_empty(),
+            Self::Exec(..) => true,
+            Self::Log(_) => false,
+        }
+    }
+}
+
+/// In the order of preference. A held command is more like Docker's, unless the runtime may cut its output.
+fn candidates(held: Option<Value>, words: Option<Vec<String>>, may_cut: bool) -> Vec<Candidate> {
+    let prefers_exec = may_cut && held.as_ref().is_some_and(|pod| marker(pod).is_empty());
+    // An exec below s6-overlay needs a shell, and does not show what the start prints.
+    let words = words.filter(|words| match words.as_slice() {
+        [program] => program != attach::S6_INIT,
+        [program, ..] => program != attach::S6_INIT || prefers_exec,
+        [] => false,
+    });
+    let mut candidates = [held.map(Candidate::Held), words.map(Candidate::Exec)];
+    if prefers_exec {
+        candidates.reverse();
+    }
+    candidates.into_iter().flatten().collect()
+}
+
+/// What the shell of a held Pod writes after the command's output. Empty if it writes nothing.
+fn marker(pod: &Value) -> &str {
+    let word = &pod["spec"]["containers"][0]["command"][3];
+    word.as_str().unwrap_or_default()
 }
 
 impl Session {
@@ -72,57 +122,77 @@ impl Session {
             self.write(Write::Create, &secret).await?;
         }
 
-        let mut has_terminal = options.exec.has_terminal;
-        let mut held = None;
-        if let Some(pod) = held_pod(&workload, has_terminal).filter(|_| is_shell_safe) {
-            held = self.launch(&pod).await?.is_none().then_some(pod);
-        }
-        let is_held = held.is_some();
+        let nodes = self.list_in("Node", None, &ListParams::default()).await?;
+        let cutting_runtime = cut_output::affected_runtime(&nodes);
+        let has_terminal = options.exec.has_terminal;
         let image = workload.containers.first();
         let image = image.and_then(|container| container.image_command.as_ref());
-        if !is_held
-            && let Some(words) = bare::words(service, image)
-            && let Some(pod) = self.launch_idle(&workload).await?
-        {
-            let namespace = self.namespace.clone();
-            let exec = move || bare::exec(kubectl, &pod, &namespace, has_terminal, &words);
-            let code = tokio::task::spawn_blocking(exec).await?;
-            self.end_run().await;
-            return code.map_err(CommandError::Kubectl);
-        }
+        let candidates = candidates(
+            held_pod(&workload, has_terminal).filter(|_| is_shell_safe),
+            bare::words(service, image),
+            cutting_runtime.is_some(),
+        );
 
-        let pod = held.unwrap_or_else(|| pod(&workload, &format!("{name}-plain")));
-        if !is_held {
-            if let Some(failure) = self.launch(&pod).await? {
-                return Err(CommandError::OneOff(format!("cannot start: {failure}")));
+        let namespace = self.namespace.clone();
+        let connection = self.connect(&workload, candidates).await?;
+        let is_whole = connection.is_whole();
+        let code = match connection {
+            Connection::Exec(pod, words) => {
+                let exec = move || bare::exec(kubectl, &pod, &namespace, has_terminal, &words);
+                let code = tokio::task::spawn_blocking(exec).await?;
+                code.map_err(CommandError::Kubectl)?
             }
-            self.warn("the command has no terminal, and its output is the lines of its log, with standard error");
-            has_terminal = false;
-        }
-
-        kubectl.args(["attach", "--quiet", "-i", "-n", &self.namespace, pod.name()]);
-        let mut code = None;
-        if is_held {
-            let marker = pod["spec"]["containers"][0]["command"][3]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned();
-            let attached = move || attach(kubectl, has_terminal, &marker);
-            code = tokio::task::spawn_blocking(attached)
-                .await?
-                .map_err(CommandError::Kubectl)?;
-        } else {
-            // It carries only the input, and ends with the container.
-            let input = kubectl.stdout(Stdio::null()).stderr(Stdio::null());
-            input.spawn().map(drop).map_err(CommandError::Kubectl)?;
-            self.follow_pod(&pod).await?;
-        }
-        let code = match code {
-            Some(code) => code,
-            None => self.exit_code(&pod).await?,
+            Connection::Held(pod) => {
+                kubectl.args(["attach", "--quiet", "-i", "-n", &namespace, pod.name()]);
+                let marker = marker(&pod).to_owned();
+                let attached = move || attach(kubectl, has_terminal, &marker);
+                let code = tokio::task::spawn_blocking(attached).await?;
+                match code.map_err(CommandError::Kubectl)? {
+                    Some(code) => code,
+                    None => self.exit_code(&pod).await?,
+                }
+            }
+            Connection::Log(pod) => {
+                self.warn("the command has no terminal, and its output is the lines of its log, with standard error");
+                kubectl.args(["attach", "--quiet", "-i", "-n", &namespace, pod.name()]);
+                // It carries only the input, and ends with the container.
+                let input = kubectl.stdout(Stdio::null()).stderr(Stdio::null());
+                input.spawn().map(drop).map_err(CommandError::Kubectl)?;
+                self.follow_pod(&pod).await?;
+                self.exit_code(&pod).await?
+            }
         };
         self.end_run().await;
-        Ok(code)
+
+        match cutting_runtime {
+            Some(runtime) if code == 0 && !is_whole => Err(CommandError::CutOutput(runtime)),
+            _ => Ok(code),
+        }
+    }
+
+    /// Starts the Pod of the first candidate that the image and the node allow.
+    async fn connect(&self, workload: &Workload, candidates: Vec<Candidate>) -> Result<Connection> {
+        for candidate in candidates {
+            let connection = match candidate {
+                Candidate::Held(pod) => {
+                    let failure = self.launch(&pod).await?;
+                    failure.is_none().then_some(Connection::Held(pod))
+                }
+                Candidate::Exec(words) => {
+                    let started = self.launch_idle(workload, words).await?;
+                    started.map(|(pod, words)| Connection::Exec(pod, words))
+                }
+            };
+            if let Some(connection) = connection {
+                return Ok(connection);
+            }
+        }
+
+        let pod = pod(workload, &format!("{}-plain", workload.name));
+        match self.launch(&pod).await? {
+            Some(failure) => Err(CommandError::OneOff(format!("cannot start: {failure}"))),
+            None => Ok(Connection::Log(pod)),
+        }
     }
 
     /// Creates a Pod, and waits until its container has started. Returns the runtime's error if it cannot.

@@ -1,6 +1,7 @@
 //! The everyday commands, and what `up` must not serve or call running.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::json;
 
@@ -37,6 +38,7 @@ fn services_stop_start_and_run_commands_and_routes_wait_for_consent() {
     run_works_before_the_first_up(project);
     a_route_waits_for_its_own_flag(project);
     run_passes_bytes_and_needs_no_shell(project);
+    run_below_an_init_never_succeeds_on_cut_output(project);
     stop_and_start_apply_no_change(project);
     an_app_that_exits_is_not_up(project);
     a_web_port_without_an_answer_is_a_warning(project);
@@ -133,6 +135,33 @@ fn run_passes_bytes_and_needs_no_shell(project: &Project) {
     assert!(fs::read(project.path("out")).unwrap() == bytes, "{errors}");
     assert_has(&errors, &["/missing"]);
     assert_eq!(ended.status.code(), Some(1));
+}
+
+/// The entrypoint behaves like s6-overlay's: it must be PID 1, and takes a while to set the container up.
+fn run_below_an_init_never_succeeds_on_cut_output(project: &Project) {
+    let init = "#!/bin/sh\n[ $$ = 1 ] || exit 100\nsleep 1; touch /tmp/set-up; \"$@\"\n";
+    project.write("init", init);
+    fs::set_permissions(project.path("init"), Permissions::from_mode(0o755)).unwrap();
+    let service = json!({"image": "sampan.test/app:1", "entrypoint": ["/init"], "volumes": ["./init:/init:ro"]});
+    let file = json!({"services": {"s6": service}});
+    project.write("s6.yaml", &file.to_string());
+
+    // The slow reader leaves output in the runtime's buffers when the command ends.
+    let run = "compose -f compose.yaml -f s6.yaml run --no-docker-check s6";
+    let command = "sh -c 'cat /tmp/set-up && seq 300000'";
+    project.sampan(&format!(
+        "{run} {command} </dev/null 2>errors | (sleep 5; cat) >out"
+    ));
+    let lines = project.read("out").lines().count();
+    assert_eq!(lines, 300_000, "{}", project.read("errors"));
+
+    // Without a command there is nothing to exec.
+    let runtime = project.sampan("kubectl get nodes -o wide");
+    let ended = output(&mut project.command(&format!("{run} </dev/null")));
+    let said = String::from_utf8_lossy(&ended.stderr);
+    let is_affected = runtime.contains("containerd://1.6.20");
+    assert_eq!(said.contains("may have dropped"), is_affected, "{said}");
+    assert_eq!(ended.status.success(), !is_affected, "{said}");
 }
 
 fn stop_and_start_apply_no_change(project: &Project) {

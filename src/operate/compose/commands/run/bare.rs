@@ -1,4 +1,4 @@
-//! Runs the command of `run` where no shell can hold it back until kubectl has attached.
+//! Runs the command of `run` where no shell can hold it back until kubectl has attached, or mark the end of its output.
 //!
 //! The container idles in the sandbox image's program, and the command is an exec. Unlike a log,
 //! that carries every byte, keeps the two output streams apart, and can have a terminal.
@@ -12,6 +12,7 @@ use sampan_cri::image::PAUSE_IMAGE;
 use sampan_kubelet::images::inspect::ImageCommand;
 use serde_json::{Value, json};
 
+use crate::commands::attach::S6_INIT;
 use crate::commands::error::{CommandError, Result};
 use crate::commands::{POLL_INTERVAL, Session};
 use crate::model::Service;
@@ -19,30 +20,51 @@ use crate::plan::Workload;
 
 const VOLUME: &str = "sampan--idle";
 const MOUNT_PATH: &str = "/.sampan-idle";
+/// The command of s6-overlay, which runs it once it has set the container up.
+const SIGNAL_START: &str = r#": >/dev/shm/.sampan-started; exec "$0""#;
+const AWAIT_START: &str = r#"until [ -e /dev/shm/.sampan-started ]; do sleep 1; done; exec "$@""#;
 
-/// Returns the service's command line. `None` if it needs the image's, which is unknown, or must be PID 1, as s6-overlay's.
+/// Returns the service's command line. `None` if it needs the image's, which is unknown.
 pub(super) fn words(service: &Service, image: Option<&ImageCommand>) -> Option<Vec<String>> {
     let command = service.command.clone().unwrap_or_default();
-    let words = match &service.entrypoint {
+    Some(match &service.entrypoint {
         Some(entrypoint) if entrypoint.iter().all(String::is_empty) => command,
         Some(entrypoint) => [entrypoint.clone(), command].concat(),
         None if command.is_empty() => [image?.entrypoint.clone(), image?.cmd.clone()].concat(),
         None => [image?.entrypoint.clone(), command].concat(),
-    };
-    (words.first()? != "/init").then_some(words)
+    })
+}
+
+/// Splits a command line into the container's own and that of the exec. s6-overlay must be PID 1.
+fn split(words: Vec<String>) -> (Value, Vec<String>) {
+    let idle = format!("{MOUNT_PATH}/pause");
+    match words.split_first() {
+        Some((program, command)) if program == S6_INIT => {
+            let shell = ["/bin/sh", "-c", AWAIT_START, "sh"].map(String::from);
+            let own = json!([S6_INIT, "/bin/sh", "-c", SIGNAL_START, idle]);
+            (own, [&shell, command].concat())
+        }
+        _ => (json!([idle]), words),
+    }
 }
 
 impl Session {
-    /// Starts the workload's container without its command. `None` if the node lacks the image, as with `--pause-image`.
-    pub(super) async fn launch_idle(&self, workload: &Workload) -> Result<Option<Value>> {
-        let pod = idle_pod(workload);
+    /// Starts the workload's container without its command, and returns the Pod with the words to execute in it.
+    /// `None` if the node lacks the image, as with `--pause-image`.
+    pub(super) async fn launch_idle(
+        &self,
+        workload: &Workload,
+        words: Vec<String>,
+    ) -> Result<Option<(Value, Vec<String>)>> {
+        let (command, words) = split(words);
+        let pod = idle_pod(workload, command);
         let failure = tokio::select! {
             launched = self.launch(&pod) => launched?,
             lacking = self.until_image_is_missed(&pod) => return lacking.map(|()| None),
         };
         match failure {
             Some(failure) => Err(CommandError::OneOff(format!("cannot start: {failure}"))),
-            None => Ok(Some(pod)),
+            None => Ok(Some((pod, words))),
         }
     }
 
@@ -64,7 +86,7 @@ impl Session {
 }
 
 /// The Pod of a workload, with a container that only waits.
-fn idle_pod(workload: &Workload) -> Value {
+fn idle_pod(workload: &Workload, command: Value) -> Value {
     let mut pod = super::pod(workload, &format!("{}-idle", workload.name));
     let append = |list: &[Value], item| Value::from([list, &[item]].concat());
 
@@ -75,7 +97,7 @@ fn idle_pod(workload: &Workload) -> Value {
     let container = &mut pod["spec"]["containers"][0];
     let mount = json!({"name": VOLUME, "mountPath": MOUNT_PATH, "readOnly": true});
     container["volumeMounts"] = append(container.list("volumeMounts"), mount);
-    container["command"] = json!([format!("{MOUNT_PATH}/pause")]);
+    container["command"] = command;
     container["args"] = json!([]);
     pod
 }

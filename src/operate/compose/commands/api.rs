@@ -1,5 +1,6 @@
 //! Requests for objects as JSON, and readers of the fields that several commands need.
 
+use futures_util::future::try_join_all;
 use sampan_api::json::Json as _;
 use sampan_api::registry::KindLocation;
 use sampan_api::resource::PatchType;
@@ -85,11 +86,17 @@ impl Session {
     /// The namespace's objects of all kinds that commands remove, also those of other owners, and the services that are saved
     /// for an undo.
     pub(super) async fn live_objects(&self) -> Result<Vec<Value>, Error> {
-        let mut objects = Vec::new();
-        for kind in MANAGED_KINDS.into_iter().chain(["PodTemplate"]) {
-            objects.extend(self.list(kind).await?);
-        }
-        Ok(objects)
+        self.list_kinds(MANAGED_KINDS.into_iter().chain(["PodTemplate"]))
+            .await
+    }
+
+    /// Like [`Self::list`], for several kinds at once. The objects are in the order of their kinds.
+    pub(super) async fn list_kinds(
+        &self,
+        kinds: impl IntoIterator<Item = &'static str>,
+    ) -> Result<Vec<Value>, Error> {
+        let lists = try_join_all(kinds.into_iter().map(|kind| self.list(kind))).await?;
+        Ok(lists.into_iter().flatten().collect())
     }
 
     /// The Pods of the project's workloads.

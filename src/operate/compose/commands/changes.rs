@@ -4,6 +4,7 @@ mod reruns;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::stream::{self, StreamExt as _};
 use sampan_api::Reason;
 use sampan_api::json::Json as _;
 use sampan_client::Error;
@@ -17,6 +18,8 @@ use super::{Session, refuse};
 use crate::convert::names;
 use crate::model::Project;
 use crate::plan::Plan;
+
+const MAX_CONCURRENT_TRIALS: usize = 8;
 
 /// What `up` does to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,26 +69,34 @@ impl Session {
         let untouched =
             Vec::from_iter(existing.flat_map(|claim| claim.volume.iter().chain([&claim.object])));
 
-        let mut changes = Changes::new();
         let mut refusals = Vec::new();
+        let mut trials = Vec::new();
         for object in plan.objects().filter(|object| !untouched.contains(object)) {
-            let title = title(object);
             let present = counterpart(live, object);
             if present.is_some_and(|present| !is_ours(present)) {
                 refusals.push(format!(
-                    "{title} exists in namespace {}, and does not belong to this project",
+                    "{} exists in namespace {}, and does not belong to this project",
+                    title(object),
                     self.namespace
                 ));
                 continue;
             }
-            let change = match present.or(counterpart(std::slice::from_ref(&survey.record), object))
-            {
-                Some(present) => self.try_update(object, present).await,
-                None => self
-                    .try_create(object, !survey.record.is_null())
-                    .await
-                    .map(|()| Some(Change::Create)),
-            };
+            let present = present.or(counterpart(std::slice::from_ref(&survey.record), object));
+            trials.push(async move {
+                let change = match present {
+                    Some(present) => self.try_update(object, present).await,
+                    None => self
+                        .try_create(object, !survey.record.is_null())
+                        .await
+                        .map(|()| Some(Change::Create)),
+                };
+                (title(object), change)
+            });
+        }
+
+        let mut changes = Changes::new();
+        let mut trials = stream::iter(trials).buffered(MAX_CONCURRENT_TRIALS);
+        while let Some((title, change)) = trials.next().await {
             match change {
                 Ok(change) => changes.extend(change.map(|change| (title, change))),
                 Err(Error::Api(status)) => {

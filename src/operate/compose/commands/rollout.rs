@@ -77,6 +77,7 @@ impl Session {
                 return Ok(());
             }
 
+            let known = started.len();
             for workload in waiting {
                 if workload
                     .depends_on
@@ -112,6 +113,12 @@ impl Session {
                     });
                 }
             }
+
+            // Workloads that were as planned have nothing to catch up with.
+            let added = &started[known..];
+            if !added.is_empty() && added.iter().all(|entry| !entry.is_changed) {
+                continue;
+            }
             tokio::time::sleep((began.elapsed() / 20).clamp(POLL_INTERVAL / 2, POLL_INTERVAL * 4))
                 .await;
         }
@@ -135,9 +142,11 @@ impl Session {
             }
         }
 
-        for kind in WORKLOAD_KINDS.into_iter().chain(["ReplicaSet"]) {
-            observation.controllers.extend(self.list(kind).await?);
-        }
+        // In this order, so that no controller's status is newer than what it owns.
+        observation.controllers = self.list_kinds(WORKLOAD_KINDS).await?;
+        observation
+            .controllers
+            .extend(self.list("ReplicaSet").await?);
         observation.pods = self.pods().await?;
         if observation
             .pods

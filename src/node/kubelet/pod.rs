@@ -53,6 +53,11 @@ pub fn is_mirror(pod: &Pod) -> bool {
     annotation(pod, CONFIG_MIRROR).is_some()
 }
 
+/// A static pod's UID changes with its manifest, while the name of its mirror pod stays.
+pub fn is_mirror_of(copy: &Pod, static_pod: &Pod) -> bool {
+    annotation(copy, CONFIG_MIRROR) == Some(uid(static_pod))
+}
+
 /// Whether the pod comes from a manifest file on this node.
 pub fn is_static(pod: &Pod) -> bool {
     annotation(pod, CONFIG_SOURCE).is_some_and(|source| source != "api") && !is_mirror(pod)

@@ -26,10 +26,9 @@ fn plan(wanted: &[Arc<Pod>], listed: &[Arc<Pod>]) -> Vec<MirrorAction> {
     let there: HashMap<String, &Arc<Pod>> = listed.iter().map(|p| (pod::key(p), p)).collect();
     let mut acts = Vec::new();
     for copy in listed.iter().filter(|p| pod::is_mirror(p)) {
-        let fits = wanted.get(&pod::key(copy)).is_some_and(|pod| {
-            pod::annotation(copy, CONFIG_MIRROR) == Some(pod::uid(pod))
-                && !pod::is_being_deleted(copy)
-        });
+        let fits = wanted
+            .get(&pod::key(copy))
+            .is_some_and(|pod| pod::is_mirror_of(copy, pod) && !pod::is_being_deleted(copy));
         if !fits {
             acts.push(MirrorAction::Delete(Arc::clone(copy)));
         }

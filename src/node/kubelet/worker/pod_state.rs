@@ -184,8 +184,9 @@ impl WorkerState {
         }
     }
 
-    /// Handles a created, updated or deleted mirror pod.
+    /// Handles a created, updated or deleted mirror pod. That of an earlier manifest counts as none.
     pub fn accept_mirror(&mut self, mirror: Option<Arc<Pod>>) {
+        let mirror = mirror.filter(|copy| pod::is_mirror_of(copy, &self.pod));
         if let Some(new) = &mirror {
             let known = self
                 .mirror
@@ -413,11 +414,19 @@ mod tests {
         memory.accept_pod(Arc::new(at("20")));
         assert_eq!(memory.reported["message"], "20");
 
-        let mut memory = WorkerState::default();
+        let mirror = |version: &str, of: &str| {
+            let mut copy = at(version);
+            copy.metadata.annotations = Some([(pod::CONFIG_MIRROR.into(), of.into())].into());
+            Some(Arc::new(copy))
+        };
+        let mut memory = WorkerState::new(Arc::new(at("")), false);
+        let uid = pod::uid(&memory.pod).to_owned();
         for version in ["50", "20"] {
-            memory.accept_mirror(Some(Arc::new(at(version))));
+            memory.accept_mirror(mirror(version, &uid));
             assert_eq!(memory.reported["message"], version);
         }
+        memory.accept_mirror(mirror("60", "an earlier manifest"));
+        assert!(memory.mirror.is_none());
     }
 
     #[test]

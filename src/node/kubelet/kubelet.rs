@@ -166,6 +166,8 @@ impl Kubelet {
             shutdown.clone(),
         );
         task::spawn("plugin-registration", drivers);
+        let unstaging = Arc::clone(&context.csi).unstage_released(shutdown.clone());
+        task::spawn("csi-unstaging", unstaging);
         let resources = PodResourcesServer {
             context: Arc::clone(&context),
             views: Arc::clone(&self.views),

@@ -75,7 +75,8 @@ pub(crate) fn csi_driver(runtime: &Runtime, root: &Path, data: PathBuf) -> Calls
                 String::new()
             }
             "UnpublishVolume" | "UnstageVolume" => {
-                if !data.join(id).join("stuck").exists() {
+                let is_busy = method == "UnstageVolume" && data.join(id).join("busy").exists();
+                if !is_busy && !data.join(id).join("stuck").exists() {
                     let _was_mounted = attempt(Command::new("umount").arg(text(request, 2)));
                 }
                 String::new()
@@ -172,6 +173,8 @@ fn pod(name: &str, volume: &str) -> String {
     )
 }
 
+const CLAIM: &str = "persistentVolumeClaim: {claimName: disk}";
+
 fn until_is(node: &Node, what: &str, path: &str, wanted: &str) {
     eventually(&format!("{path} of {what} is {wanted:?}"), || {
         let got = attempt(
@@ -205,7 +208,6 @@ fn in_pod(node: &Node, pod: &str, line: &str) -> String {
 
 #[test]
 fn csi_volumes_and_devices_survive_a_kill_of_the_node() {
-    const CLAIM: &str = "persistentVolumeClaim: {claimName: disk}";
     let mut node = Node::start("plugins", &[]);
     let runtime = Runtime::new().unwrap();
     let (root, data) = (
@@ -317,13 +319,10 @@ fn csi_volumes_and_devices_survive_a_kill_of_the_node() {
 
     a_deletion_waits_for_a_slow_stage(&node, &root, &data.join("vol"), &calls);
     a_stuck_volume_holds_no_other(&node, &root);
+    a_failing_unstage_holds_no_pod(&mut node, &root, &data.join("vol"));
 }
 
-fn a_deletion_waits_for_a_slow_stage(node: &Node, root: &Path, volume: &Path, calls: &Calls) {
-    calls.lock().unwrap().clear();
-    std::fs::write(volume.join("slow"), "").unwrap();
-    node.server
-        .apply(&pod("slow", "persistentVolumeClaim: {claimName: disk}"));
+fn attach_the_volume(node: &Node) {
     let attachment = eventually("a VolumeAttachment", || {
         let name = "get volumeattachments -o jsonpath={.items[0].metadata.name}";
         attempt(&mut node.server.kubectl(name))
@@ -333,6 +332,37 @@ fn a_deletion_waits_for_a_slow_stage(node: &Node, root: &Path, volume: &Path, ca
         .server
         .kubectl(&patch)
         .arg(r#"{"status": {"attached": true}}"#));
+}
+
+fn a_failing_unstage_holds_no_pod(node: &mut Node, root: &Path, volume: &Path) {
+    std::fs::write(volume.join("busy"), "").unwrap();
+    until_is(node, "volumeattachments", "{.items}", "[]");
+    // The second Pod stands for the next one of a StatefulSet.
+    for is_first in [true, false] {
+        node.server.apply(&pod("db", CLAIM));
+        if is_first {
+            attach_the_volume(node);
+        }
+        assert_eq!(in_pod(node, "db", "cat /v/data"), "kept\n");
+        run(&mut node.server.kubectl("delete pod db --timeout=120s"));
+    }
+    let warning = "events --field-selector=involvedObject.kind=Node,reason=FailedUnMount";
+    until_is(node, warning, "{.items[0].type}", "Warning");
+    let in_use = "kubernetes.io/csi/disk.test^vol";
+    until_is(node, "node/n", "{.status.volumesInUse[0]}", in_use);
+
+    node.server.kill();
+    std::fs::remove_file(volume.join("busy")).unwrap();
+    node.server = Node::launch(&node.scratch, &node.itself, &[]);
+    until_is(node, "node/n", "{.status.volumesInUse}", "");
+    assert_eq!(mounts_below(&root.join("plugins")), [] as [PathBuf; 0]);
+}
+
+fn a_deletion_waits_for_a_slow_stage(node: &Node, root: &Path, volume: &Path, calls: &Calls) {
+    calls.lock().unwrap().clear();
+    std::fs::write(volume.join("slow"), "").unwrap();
+    node.server.apply(&pod("slow", CLAIM));
+    attach_the_volume(node);
     let staging = volume.join("staging");
     eventually("the driver stages", || {
         staging.exists().then_some(()).ok_or_else(String::new)

@@ -10,6 +10,7 @@ mod record;
 pub mod registration;
 mod teardown;
 mod tokens;
+mod unstage;
 pub mod volume;
 
 use super::{KeyedLocks, Message, PluginClient};
@@ -57,6 +58,8 @@ pub struct CsiManager {
     nudge: Arc<Notify>,
     drivers: watch::Sender<BTreeMap<String, PluginClient>>,
     records: Mutex<BTreeMap<PathBuf, VolumeRecord>>,
+    /// Tells that a volume waits to be unstaged.
+    released: Notify,
     locks: KeyedLocks,
 }
 
@@ -70,7 +73,7 @@ impl CsiManager {
         nudge: Arc<Notify>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            records: Mutex::new(VolumeRecord::load_all(&dirs.pods).collect()),
+            records: Mutex::new(VolumeRecord::load_all(dirs).collect()),
             dirs: dirs.clone(),
             public_root,
             node_name: node_name.to_owned(),
@@ -78,6 +81,7 @@ impl CsiManager {
             recorder,
             nudge,
             drivers: watch::Sender::default(),
+            released: Notify::new(),
             locks: KeyedLocks::default(),
         })
     }
@@ -104,6 +108,10 @@ impl CsiManager {
         })
     }
 
+    async fn lock(&self, record: &VolumeRecord) -> VolumeLock {
+        VolumeLock::acquire(&self.locks, &record.driver_name, &record.volume_handle).await
+    }
+
     fn public(&self, path: Option<&Path>) -> String {
         path.map(|path| self.public_root.join(path).to_string_lossy().into_owned())
             .unwrap_or_default()
@@ -126,7 +134,8 @@ impl CsiManager {
         volume: &CsiVolume,
         tokens: &mut Tokens,
     ) -> Result<VolumeSetup, String> {
-        let lock = VolumeLock::acquire(&self.locks, &volume.source.volume_handle).await;
+        let source = &volume.source;
+        let lock = VolumeLock::acquire(&self.locks, &source.driver, &source.volume_handle).await;
         let file = VolumeRecord::path(dirs, volume);
         // The record survives a reboot, the mount does not.
         let is_mounted = |record: &VolumeRecord| {

@@ -12,8 +12,9 @@ use crate::plugins::{KeyedLocks, Message, PluginClient};
 pub(super) struct VolumeLock(Arc<OwnedMutexGuard<()>>);
 
 impl VolumeLock {
-    pub(super) async fn acquire(locks: &KeyedLocks, volume_handle: &str) -> Self {
-        Self(Arc::new(locks.lock(volume_handle).await))
+    /// A handle is unique only within its driver.
+    pub(super) async fn acquire(locks: &KeyedLocks, driver: &str, handle: &str) -> Self {
+        Self(Arc::new(locks.lock(&format!("{driver}^{handle}")).await))
     }
 
     /// Calls the driver in a task that shares the lock.
@@ -34,5 +35,23 @@ impl VolumeLock {
         });
         let response = call.await.ok().flatten();
         response.unwrap_or_else(|| Err(Status::cancelled("the call was interrupted")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_call_holds_up_no_volume_of_another_driver() {
+        let locks = KeyedLocks::default();
+        let _held = VolumeLock::acquire(&locks, "nfs", "data").await;
+        let is_free = |driver| {
+            let lock = VolumeLock::acquire(&locks, driver, "data");
+            lock.now_or_never().is_some()
+        };
+        assert_eq!(["nfs", "smb"].map(is_free), [false, true]);
     }
 }

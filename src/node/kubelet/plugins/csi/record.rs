@@ -4,7 +4,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 use super::volume::{CsiVolume, sha256};
-use crate::dirs::PodDirs;
+use crate::dirs::{Dirs, PodDirs};
 use crate::plugins::PLUGINS;
 use sampan_util::disk;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,8 @@ use tonic::{Code, Status};
 
 pub const PLUGIN: &str = "kubernetes.io~csi";
 const FILE: &str = "vol_data.json";
+/// Below the agent's directory: the records of volumes that only wait to be unstaged.
+const RELEASED: &str = "csi-released";
 /// The only format so far, which a record does not state.
 const FORMAT: u64 = 1;
 
@@ -61,6 +63,16 @@ pub struct VolumeRecord {
 impl VolumeRecord {
     pub fn path(dirs: &PodDirs, volume: &CsiVolume) -> PathBuf {
         dirs.volume(PLUGIN, &volume.name).join(FILE)
+    }
+
+    pub fn released_directory(dirs: &Dirs) -> PathBuf {
+        dirs.root.join(RELEASED)
+    }
+
+    /// The target is that of one volume of one Pod.
+    pub fn released_path(&self, dirs: &Dirs) -> PathBuf {
+        let name = sha256(&self.target.to_string_lossy());
+        Self::released_directory(dirs).join(format!("{name}.json"))
     }
 
     pub fn new(uid: &str, volume: &CsiVolume, is_staged: bool) -> Self {
@@ -117,14 +129,17 @@ impl VolumeRecord {
         disk::write(path, disk::PRIVATE, json.as_slice())
     }
 
-    /// Loads the records of all Pods, with their paths. A volume without one is published again, which writes it.
-    pub fn load_all(pods: &Path) -> impl Iterator<Item = (PathBuf, Self)> {
+    /// Loads all records, with their paths. A Pod's volume without one is published again, which writes it.
+    pub fn load_all(dirs: &Dirs) -> impl Iterator<Item = (PathBuf, Self)> {
         let children = |path: PathBuf| or_warn(disk::list(&path)).unwrap_or_default();
-        let volumes = children(pods.to_owned())
+        let volumes = children(dirs.pods.clone())
             .into_iter()
             .flat_map(move |pod| children(pod.join("volumes").join(PLUGIN)));
-        volumes.filter_map(|volume| {
-            let path = volume.join(FILE);
+        let mut released = children(Self::released_directory(dirs));
+        // An interrupted write leaves a file with another ending.
+        released.retain(|path| path.extension().is_some_and(|ending| ending == "json"));
+        let files = volumes.map(|volume| volume.join(FILE)).chain(released);
+        files.filter_map(|path| {
             let record = or_warn(disk::read_record(&path, FORMAT))?;
             Some((path, record))
         })

@@ -1,10 +1,10 @@
-//! Unpublishes and unstages the CSI volumes of a Pod that has stopped.
+//! Unpublishes the CSI volumes of a Pod that has stopped.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use futures_util::future::join_all;
-use sampan_util::task;
+use sampan_util::{disk, task};
 
 use super::CsiManager;
 use super::api::VolumeAtPath;
@@ -21,10 +21,12 @@ pub enum TeardownError {
     Driver { handle: String, problem: String },
     #[error("cannot remove {}: {cause}", path.display())]
     Remove { path: PathBuf, cause: io::Error },
+    #[error(transparent)]
+    Record(disk::Error),
 }
 
 impl CsiManager {
-    /// Unpublishes all volumes of a Pod, and unstages those that no other Pod uses.
+    /// Unpublishes all volumes of a Pod, and releases those that no other Pod uses for unstaging.
     ///
     /// A volume that fails or hangs holds up no other. It keeps its record, so the next call tries it again.
     pub async fn tear_down(&self, dirs: &PodDirs) -> Result<(), Vec<TeardownError>> {
@@ -43,7 +45,7 @@ impl CsiManager {
 
         let teardowns = own
             .iter()
-            .map(|(file, record)| self.tear_down_volume(file, &record.volume_handle));
+            .map(|(file, record)| self.tear_down_volume(file, record));
         let results = join_all(teardowns).await;
         let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
         if errors.is_empty() {
@@ -53,8 +55,12 @@ impl CsiManager {
         }
     }
 
-    async fn tear_down_volume(&self, file: &Path, handle: &str) -> Result<(), TeardownError> {
-        let _lock = self.locks.lock(handle).await;
+    async fn tear_down_volume(
+        &self,
+        file: &Path,
+        known: &VolumeRecord,
+    ) -> Result<(), TeardownError> {
+        let _lock = self.lock(known).await;
         let Some(record) = self.records().get(file).cloned() else {
             return Ok(());
         };
@@ -67,14 +73,13 @@ impl CsiManager {
         )
         .await?;
 
-        let is_shared = self
-            .records()
-            .iter()
-            .any(|(other_file, other)| other_file != file && other.holds_staging_of(&record));
-        if let Some(staging) = record.staging.as_deref().filter(|_| !is_shared) {
-            let may_be_staged = record.reached >= MountStep::Stage;
-            self.undo("NodeUnstageVolume", &record, staging, may_be_staged)
-                .await?;
+        match self.unshared_staging(file, &record) {
+            Some(_) if record.reached >= MountStep::Stage => self.release(&record)?,
+            Some(staging) => {
+                self.undo("NodeUnstageVolume", &record, staging, false)
+                    .await?;
+            }
+            None => {}
         }
 
         remove_mount_point(file)?;
@@ -83,8 +88,21 @@ impl CsiManager {
         Ok(())
     }
 
+    /// The staging path of the record in `file`, unless another record holds it too.
+    pub(super) fn unshared_staging<'a>(
+        &self,
+        file: &Path,
+        record: &'a VolumeRecord,
+    ) -> Option<&'a Path> {
+        let is_shared = self
+            .records()
+            .iter()
+            .any(|(other_file, other)| other_file != file && other.holds_staging_of(record));
+        record.staging.as_deref().filter(|_| !is_shared)
+    }
+
     /// Has the driver unmount `path`, and removes it.
-    async fn undo(
+    pub(super) async fn undo(
         &self,
         method: &str,
         record: &VolumeRecord,
@@ -178,10 +196,14 @@ mod tests {
         fs::create_dir_all(&data).unwrap();
 
         let (client, recorder) = (context.client.clone(), context.recorder.clone());
-        let csi = CsiManager::new(&dirs, root.clone(), "n", client, recorder, Arc::default());
-        let errors = csi.tear_down(&pod_dirs).await.unwrap_err();
-        assert_eq!(errors.len(), 3, "{errors:?}");
-        let in_use = csi.in_use();
+        let start = || {
+            let (client, recorder) = (client.clone(), recorder.clone());
+            CsiManager::new(&dirs, root.clone(), "n", client, recorder, Arc::default())
+        };
+        let errors = start().tear_down(&pod_dirs).await.unwrap_err();
+        // The Pod does not wait for the volume that is only staged, which a restart still knows.
+        assert_eq!(errors.len(), 2, "{errors:?}");
+        let in_use = start().in_use();
         let handles: Vec<_> = in_use
             .iter()
             .filter_map(|name| name.rsplit('^').next())

@@ -4,10 +4,9 @@ mod exec;
 
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use sampan_net::Trust;
 use sampan_pki::Identity;
+use sampan_util::encoding::lenient_base64;
 use serde_json::Value;
 
 pub use self::exec::ExecError;
@@ -165,7 +164,7 @@ impl Entry<'_> {
             let path = self.field(key).map(|path| self.1.join(path));
             return path.map(|path| (self.2)(&path)).transpose();
         };
-        let bytes = STANDARD.decode(data.split_whitespace().collect::<String>());
+        let bytes = lenient_base64::decode(&data.split_whitespace().collect::<String>());
         let text = bytes.ok().and_then(|bytes| String::from_utf8(bytes).ok());
         text.map(Some).ok_or(KubeconfigError::Data(key))
     }

@@ -1,5 +1,7 @@
 //! Text as editors save it. Windows adds a byte order mark, which would become part of a token or of the first key. Pure.
 
+pub mod lenient_base64;
+
 use encoding_rs::{Encoding, UTF_8};
 
 /// UTF-8 or, as PowerShell redirects output, UTF-16 with a byte order mark. `None` if a byte is invalid.

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use sampan_util::encoding::lenient_base64;
 use sampan_util::{encoding, task};
 use tokio::sync::Semaphore;
 
@@ -97,7 +98,7 @@ fn sha256(bytes: &[u8]) -> Vec<u8> {
 pub(crate) fn credentials(header: &[u8]) -> Option<(String, Vec<u8>)> {
     let (scheme, encoded) = str::from_utf8(header).ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("basic").then_some(())?;
-    let decoded = STANDARD.decode(encoded.trim()).ok()?;
+    let decoded = lenient_base64::decode(encoded.trim()).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;
     let (user, password) = (&decoded[..colon], &decoded[colon + 1..]);
     let user = String::from_utf8(user.to_vec()).ok()?;

@@ -4,7 +4,8 @@
 use std::fmt;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{GeneralPurpose, PAD};
+use base64::engine::general_purpose::STANDARD;
+use sampan_encoding::lenient_base64;
 use serde_json::{Map as JsonMap, Value};
 
 use super::{EmptyFields, Field, List, Map, Or, Schema, Shape, Struct};
@@ -325,11 +326,11 @@ impl Decoder<'_> {
         if text.contains('\n') || text.contains('\r') {
             text.retain(|character| character != '\n' && character != '\r');
         }
-        match GO_BASE64.decode(text.as_bytes()) {
+        match lenient_base64::decode(text) {
             Ok(bytes) => {
                 // Only a padded text has unused bits. Upstream stores the bytes, and so clears them.
                 if text.ends_with('=') {
-                    *text = GO_BASE64.encode(bytes);
+                    *text = STANDARD.encode(bytes);
                 }
                 Ok(())
             }
@@ -503,12 +504,6 @@ fn cut(number: i64) -> i32 {
     let low = number as i32;
     low
 }
-
-/// Like Go's decoder, it ignores the unused bits of the last digit.
-const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
-    &base64::alphabet::STANDARD,
-    PAD.with_decode_allow_trailing_bits(true),
-);
 
 /// Where Go's decoder would stop: the offset of the first byte that is wrong.
 fn illegal_byte(text: &str, error: &base64::DecodeError) -> usize {

@@ -1,10 +1,8 @@
 //! Validates a chart's source. Helm treats anything that is not a URL as a host path, so only URLs
 //! are passed on. Pure.
 
+use sampan_util::encoding::lenient_base64;
 use std::path::{Component, Path, PathBuf};
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 
 use super::command::HelmError;
 use super::resources::ChartSpec;
@@ -32,7 +30,7 @@ impl Source {
         let invalid = |message: &str| Err(HelmError::Spec(message.to_owned()));
         if !spec.chart_content.is_empty() {
             let text: String = spec.chart_content.split_whitespace().collect();
-            return match STANDARD.decode(text) {
+            return match lenient_base64::decode(&text) {
                 Ok(archive) => Ok(Self::Content(archive)),
                 Err(error) => invalid(&format!("chartContent is not base64: {error}")),
             };

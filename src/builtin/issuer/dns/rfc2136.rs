@@ -3,8 +3,6 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures_util::future::BoxFuture;
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::TXT;
@@ -12,6 +10,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncodable as _;
 use ring::hmac;
 use sampan_net::{BoxError, Dialer};
+use sampan_util::encoding::lenient_base64;
 
 use super::{Entry, Options, Provider, TxtRecord, Zone, alias, invalid, normal, wire};
 use crate::Error;
@@ -56,7 +55,7 @@ fn create(options: &Options<'_>, dialer: Arc<dyn Dialer>) -> Result<Box<dyn Prov
     let found = (algorithms.into_iter()).find(|(name, _)| normal(name) == wanted);
     let (algorithm, hash) = found
         .ok_or_else(|| invalid("tsigAlgorithm must be hmac-sha256, hmac-sha384 or hmac-sha512"))?;
-    let secret = STANDARD.decode(options.required("tsigSecret")?);
+    let secret = lenient_base64::decode(options.required("tsigSecret")?);
     let secret = secret.map_err(|_| invalid("tsigSecret is not base64"))?;
     let key_name = wire::name(options.required("tsigKeyName")?);
     Ok(Box::new(Rfc2136 {

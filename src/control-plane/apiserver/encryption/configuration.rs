@@ -4,10 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use sampan_api::field::{ErrorList, Path};
 use sampan_duration::{Syntax, parse_nanos};
+use sampan_util::encoding::lenient_base64;
 use serde::Deserialize;
 
 use super::cipher::Kind;
@@ -157,7 +156,7 @@ impl Provider {
         let mut ciphers = self.ciphers().into_iter();
         let (kind, keys) = ciphers.find_map(|(_, kind, keys)| Some((kind, keys?)))?;
         let key = |one: &NamedSecret| {
-            let secret = STANDARD.decode(&one.secret).ok()?;
+            let secret = lenient_base64::decode(&one.secret).ok()?;
             Key::new(kind, &one.name, &secret)
         };
         Some(keys.keys.iter().filter_map(key).collect())
@@ -272,7 +271,7 @@ impl NamedSecret {
             return;
         }
         let allowed = kind.key_lengths();
-        match STANDARD.decode(&self.secret) {
+        match lenient_base64::decode(&self.secret) {
             Err(_) => errors.invalid(&path, "REDACTED", "secrets must be base64 encoded"),
             Ok(secret) if !allowed.contains(&secret.len()) => {
                 let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();

@@ -1,11 +1,10 @@
 //! Registry credentials from image pull secrets.
 
 use super::name;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
 use k8s_openapi::api::core::v1::Secret;
 use sampan_cri::runtime::v1::AuthConfig;
 use sampan_util::encoding;
+use sampan_util::encoding::lenient_base64;
 use serde_json::{Map, Value};
 
 #[derive(Debug, Clone)]
@@ -104,7 +103,8 @@ fn host_matches(pattern: &str, host: &str) -> bool {
 /// `user:password` in base64, with or without padding and line breaks.
 pub(super) fn decode_auth(auth: &str) -> Option<(String, String)> {
     let digits = auth.replace(|c: char| c == '=' || c.is_whitespace(), "");
-    let decoded = STANDARD_NO_PAD.decode(digits).ok()?;
+    let padding = "=".repeat(digits.len().next_multiple_of(4) - digits.len());
+    let decoded = lenient_base64::decode(&(digits + &padding)).ok()?;
     let text = String::from_utf8_lossy(&decoded);
     let (user, password) = text.split_once(':')?;
     Some((user.to_owned(), password.to_owned()))
@@ -135,6 +135,7 @@ fn login(entry: &Value) -> Option<AuthConfig> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     use serde_json::json;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sampan_encoding::lenient_base64;
 use serde_json::Value;
 
 use crate::cel::{self, Items, Key, ListIdentity, Type};
@@ -173,8 +174,7 @@ fn keys(schema: &SchemaNode) -> Arc<[Key]> {
 fn scalar(format: &str, string: &str) -> cel::Value {
     let found = match format {
         "byte" => {
-            use base64::Engine as _;
-            let decoded = base64::engine::general_purpose::STANDARD.decode(string);
+            let decoded = lenient_base64::decode(string);
             decoded.ok().map(|bytes| cel::Value::Bytes(bytes.into()))
         }
         "duration" => cel::duration(string).map(cel::Value::Duration),

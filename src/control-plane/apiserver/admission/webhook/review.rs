@@ -1,10 +1,9 @@
 //! `AdmissionReview`: builds webhook requests and validates the responses. Pure.
 
 use base64::DecodeError;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use sampan_api::meta::{boolean, entries, get, items, text};
 use sampan_api::schema::json_type;
+use sampan_util::encoding::lenient_base64;
 use serde_json::{Value, json};
 
 use crate::uid::new_uid;
@@ -83,7 +82,7 @@ impl AdmissionReviewRequest {
             ));
         }
         let patch = get(response, "patch").as_str();
-        match patch.map(|patch| STANDARD.decode(patch)) {
+        match patch.map(lenient_base64::decode) {
             Some(Err(error)) => Err(format!(
                 "illegal base64 data at input byte {}",
                 place(&error)
@@ -102,7 +101,7 @@ impl AdmissionReviewRequest {
             self.check(&answer, response)?;
         }
         let patch = match get(response, "patch") {
-            Value::String(patch) => STANDARD.decode(patch).unwrap_or_default(),
+            Value::String(patch) => lenient_base64::decode(patch).unwrap_or_default(),
             _ => Vec::new(),
         };
         let patch_type = get(response, "patchType");
@@ -169,6 +168,9 @@ fn check_patch(patch: &[u8], kind: &Value, mutating: bool) -> Result<(), String>
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+
     use super::*;
 
     fn question(reviews: &[&str]) -> Option<AdmissionReviewRequest> {

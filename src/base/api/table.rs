@@ -6,6 +6,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
+use crate::text::Projection;
 use crate::{Selector, meta, time};
 
 mod cluster;
@@ -83,6 +84,8 @@ pub struct Printer {
     name_last: bool,
     /// The name as it is shown.
     name: fn(&Value) -> String,
+    /// What its functions read of an object.
+    fields: Projection,
 }
 
 /// An object to print, and the current time.
@@ -97,6 +100,7 @@ const fn printer_of(columns: &'static [Column], cells: fn(&Item<'_>) -> Vec<Valu
         cells,
         name_last: false,
         name: plain_name,
+        fields: Projection::All,
     }
 }
 
@@ -161,6 +165,11 @@ impl Printer {
         let mut all = vec![name];
         all.extend_from_slice(self.columns);
         all
+    }
+
+    /// As much of an object as [`Self::cells`] and [`Self::conditions`] need.
+    pub fn parse(&self, json: &[u8]) -> Option<Value> {
+        self.fields.parse(json)
     }
 
     /// The cells of one object.

@@ -8,10 +8,12 @@
 use std::ops::Range;
 
 mod cursor;
+mod projection;
 mod write;
 
 pub(crate) use cursor::Cursor;
 pub use cursor::UnexpectedJson;
+pub use projection::Projection;
 pub(crate) use write::needs_escapes;
 pub use write::{write_string, write_value};
 

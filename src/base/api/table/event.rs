@@ -22,6 +22,7 @@ static EVENT: Printer = Printer {
     ],
     cells,
     name_last: true,
+    fields: crate::text::Projection::All,
     name: plain_name,
 };
 

@@ -4,10 +4,63 @@ use serde_json::{Value, json};
 
 use super::{AGE, Item, Printer, PrinterEntry, printer_of, text, wide};
 use crate::meta;
+use crate::text::Projection::{self, All, Members};
 
 pub(super) const KINDS: &[PrinterEntry] = &[("", "Pod", &POD), ("", "PodTemplate", &POD_TEMPLATE)];
 
-pub(super) static POD: Printer = printer_of(
+pub(super) static POD: Printer = Printer {
+    fields: FIELDS,
+    ..WHOLE_POD
+};
+
+/// Lists of Pods are the longest, and most of a Pod is in no column.
+const FIELDS: Projection = Members(&[
+    (
+        "metadata",
+        Members(&[
+            ("name", All),
+            ("creationTimestamp", All),
+            ("deletionTimestamp", All),
+        ]),
+    ),
+    (
+        "spec",
+        Members(&[
+            ("nodeName", All),
+            ("readinessGates", All),
+            ("containers", Members(&[])),
+            (
+                "initContainers",
+                Members(&[("name", All), ("restartPolicy", All)]),
+            ),
+        ]),
+    ),
+    (
+        "status",
+        Members(&[
+            ("phase", All),
+            ("reason", All),
+            ("nominatedNodeName", All),
+            ("podIPs", All),
+            (
+                "conditions",
+                Members(&[("type", All), ("status", All), ("reason", All)]),
+            ),
+            ("initContainerStatuses", CONTAINER_FIELDS),
+            ("containerStatuses", CONTAINER_FIELDS),
+        ]),
+    ),
+]);
+const CONTAINER_FIELDS: Projection = Members(&[
+    ("name", All),
+    ("ready", All),
+    ("started", All),
+    ("restartCount", All),
+    ("state", All),
+    ("lastState", All),
+]);
+
+const WHOLE_POD: Printer = printer_of(
     &[
         text("Ready"),
         text("Status"),
@@ -255,6 +308,32 @@ mod tests {
         let summary = Summary::of(&pod);
         let found = format!("{}/{} {}", summary.ready, summary.total, summary.reason);
         assert_eq!(found, expected);
+        assert_parses_all_it_shows(&pod);
+    }
+
+    fn assert_parses_all_it_shows(pod: &Value) {
+        let row = |pod: &Value| (POD.cells(pod, jiff::Timestamp::MAX), POD.conditions(pod));
+        let parsed = POD.parse(pod.to_string().as_bytes());
+        assert_eq!(parsed.as_ref().map(row), Some(row(pod)));
+    }
+
+    #[test]
+    fn each_column_has_its_fields() {
+        let time = "2020-01-01T00:00:00Z";
+        let restarted = json!({"terminated": {"finishedAt": time}});
+        let mut pod = json!({
+            "metadata": {"name": "p", "creationTimestamp": time},
+            "spec": {"nodeName": "n", "containers": [{"name": "a"}], "readinessGates": [{"conditionType": "gate"}],
+                "initContainers": [{"name": "side", "restartPolicy": "Always"}]},
+            "status": {"phase": "Running", "nominatedNodeName": "m", "podIPs": [{"ip": "192.0.2.1"}],
+                "conditions": [{"type": "gate", "status": "True"}, {"type": "PodScheduled", "reason": "SchedulingGated"}],
+                "initContainerStatuses": [{"name": "side", "started": true, "ready": true, "restartCount": 2, "lastState": restarted}]},
+        });
+        assert_parses_all_it_shows(&pod);
+        pod["metadata"]["deletionTimestamp"] = time.into();
+        assert_parses_all_it_shows(&pod);
+        pod["status"]["reason"] = "NodeLost".into();
+        assert_parses_all_it_shows(&pod);
     }
 
     #[test]

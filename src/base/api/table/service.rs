@@ -250,6 +250,7 @@ static INGRESS_CLASS: Printer = Printer {
         ]
     },
     name_last: false,
+    fields: crate::text::Projection::All,
     name: |object| with_default(object, &["ingressclass.kubernetes.io/is-default-class"]),
 };
 

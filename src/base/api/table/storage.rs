@@ -143,6 +143,7 @@ static CLASS: Printer = Printer {
         ]
     },
     name_last: false,
+    fields: crate::text::Projection::All,
     name: |object| {
         with_default(
             object,

@@ -173,7 +173,7 @@ fn append_row(
     version: &str,
 ) {
     // Cached objects are valid JSON; otherwise a row with empty cells is still a valid response.
-    let object: Value = serde_json::from_slice(item).unwrap_or_default();
+    let object = source.printer.parse(item).unwrap_or_default();
     let own = source.own_columns();
     let cells = if own.is_empty() {
         source.printer.cells(&object, source.now)

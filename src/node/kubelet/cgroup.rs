@@ -297,8 +297,9 @@ impl Cgroups {
     /// The cgroup of a container, for as long as it exists.
     pub fn container_path(&self, pod_path: &str, container_id: &str) -> Option<String> {
         // With systemd the runtime adds a prefix of its own and `.scope`; CRI-O has another for its monitor.
-        let mut children = self.hierarchy.children(pod_path).into_iter();
-        let name = children.find(|name| name.contains(container_id) && !name.contains("conmon"))?;
+        let entries = std::fs::read_dir(self.hierarchy.directory("cpu", pod_path)?).ok()?;
+        let mut names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+        let name = names.find(|name| name.contains(container_id) && !name.contains("conmon"))?;
         Some(format!("{pod_path}/{name}"))
     }
 

@@ -71,7 +71,7 @@ pub async fn measure(context: &Context, view: &PodView) -> PodDiskUsage {
 
 /// The writable layer of a running container on overlayfs. The runtime's stats can be a minute old,
 /// so a Pod that fills the disk quickly would seem harmless and others would be evicted instead.
-fn upper_dir<'a>(mounts: &'a [MountInfo], id: &str) -> Option<&'a Path> {
+pub(crate) fn upper_dir<'a>(mounts: &'a [MountInfo], id: &str) -> Option<&'a Path> {
     let rootfs = Path::new(id).join("rootfs");
     let mount = mounts
         .iter()
@@ -123,11 +123,14 @@ pub fn empty_dirs(pod: &Pod) -> impl Iterator<Item = (&str, Option<Quantity>)> {
 
 /// Allocated blocks below a directory, like `du -x`: hard links count once, other file systems not at all.
 pub(crate) fn size_of(path: &Path) -> Size {
+    size_within(path, u64::MAX).unwrap_or_default()
+}
+
+/// Like [`size_of`]. `None` if the directory is missing, or has more files than that.
+pub(crate) fn size_within(path: &Path, max_inodes: u64) -> Option<Size> {
     const BLOCK: u64 = 512;
     let mut total = Size::default();
-    let Ok(root) = std::fs::symlink_metadata(path) else {
-        return total;
-    };
+    let root = std::fs::symlink_metadata(path).ok()?;
     let (mut left, mut linked) = (vec![path.to_owned()], HashSet::new());
     while let Some(directory) = left.pop() {
         for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -145,9 +148,12 @@ pub(crate) fn size_of(path: &Path) -> Size {
             }
             total.bytes += found.blocks() * BLOCK;
             total.inodes += 1;
+            if total.inodes > max_inodes {
+                return None;
+            }
         }
     }
-    total
+    Some(total)
 }
 
 #[cfg(test)]
@@ -168,6 +174,7 @@ mod tests {
             (100_000..200_000).contains(&size.bytes) && size.inodes == 2,
             "{size:?}"
         );
+        assert_eq!([2, 1].map(|max| size_within(&dir, max)), [Some(size), None]);
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

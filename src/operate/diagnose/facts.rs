@@ -32,7 +32,10 @@ pub enum Query {
     ReadyzCheck(String),
     Members,
     KubeletMetrics(String),
+    /// A node's usage and disks, and only the names of its Pods.
     KubeletSummary(String),
+    /// The same with the usage of each Pod, which costs the node many times as much.
+    PodUsage(String),
     Log {
         namespace: String,
         pod: String,
@@ -110,7 +113,10 @@ impl Query {
             Self::KubeletMetrics(node) | Self::PolicyDrops(node) => {
                 object(Kind::Node, "", node) + "/proxy/metrics"
             }
-            Self::KubeletSummary(node) => object(Kind::Node, "", node) + "/proxy/stats/summary",
+            Self::KubeletSummary(node) => {
+                object(Kind::Node, "", node) + "/proxy/stats/summary?only_node=true"
+            }
+            Self::PodUsage(node) => object(Kind::Node, "", node) + "/proxy/stats/summary",
             Self::Log {
                 namespace,
                 pod,
@@ -192,6 +198,7 @@ impl Query {
                 | Self::List(..)
                 | Self::Members
                 | Self::KubeletSummary(_)
+                | Self::PodUsage(_)
                 | Self::Named(..)
                 | Self::Discovery(_)
                 | Self::Owner(..)
@@ -207,6 +214,7 @@ impl Query {
                 | Self::KubeletMetrics(_)
                 | Self::PolicyDrops(_)
                 | Self::KubeletSummary(_)
+                | Self::PodUsage(_)
                 | Self::Log { .. }
                 | Self::Port { .. }
                 | Self::RecentLog { .. }
@@ -231,6 +239,7 @@ impl fmt::Display for Query {
             Self::KubeletMetrics(node) => write!(out, "the components of node {node}"),
             Self::PolicyDrops(node) => write!(out, "the dropped packets of node {node}"),
             Self::KubeletSummary(node) => write!(out, "the disk usage of node {node}"),
+            Self::PodUsage(node) => write!(out, "the usage of the Pods on node {node}"),
             Self::Log { pod, container, .. } | Self::RecentLog { pod, container, .. } => {
                 write!(out, "the log of {pod}/{container}")
             }

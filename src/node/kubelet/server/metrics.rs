@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use sampan_cri::image::PAUSE_IMAGE;
 use sampan_util::metrics::family::Family;
 use sampan_util::metrics::process;
 
@@ -419,8 +420,12 @@ pub(super) fn cadvisor(figures: &StatsSnapshot, machine: &MachineInfo) -> String
     for (name, kind, help, value) in NETWORK {
         let mut family = Family::new(&mut text, name, kind, help);
         for pod in &figures.pods {
+            // Upstream has these series for the sandbox's container, and many dashboards select them by `image!=""`.
             let labels = [
+                ("id", pod.sandbox_id.as_str()),
+                ("image", PAUSE_IMAGE),
                 ("interface", "eth0"),
+                ("name", &pod.sandbox_id),
                 ("namespace", pod.namespace.as_str()),
                 ("pod", &pod.name),
             ];

@@ -4,6 +4,7 @@
 //! spelling of a path reaches one route with the permission of another.
 
 use super::query::Query;
+use super::stats::{self, Detail};
 use super::{
     HandlerResult, HttpError, ServerContext, exposition, images, json, logs, metrics, node_logs,
 };
@@ -272,8 +273,14 @@ async fn run(
     context.run(&target, &query).await
 }
 
-async fn summary(State(context): Shared) -> HandlerResult {
-    Ok(json(&context.stats.summary(&context.state).await?))
+/// `only_node` is not upstream's.
+async fn summary(State(context): Shared, query: Query) -> HandlerResult {
+    let detail = if query.is_true("only_node") {
+        Detail::Names
+    } else {
+        Detail::All
+    };
+    Ok(json(&stats::summary::read(&context, detail).await?))
 }
 
 async fn own_metrics(State(context): Shared) -> HandlerResult {
@@ -281,12 +288,12 @@ async fn own_metrics(State(context): Shared) -> HandlerResult {
 }
 
 async fn resource_metrics(State(context): Shared) -> HandlerResult {
-    let usage = context.stats.collect(&context.state).await?;
-    Ok(exposition(metrics::resource(&usage)))
+    let usage = context.stats.collect(&context.state, Detail::CpuAndMemory);
+    Ok(exposition(metrics::resource(&usage.await?)))
 }
 
 async fn cadvisor_metrics(State(context): Shared) -> HandlerResult {
-    let usage = context.stats.collect(&context.state).await?;
+    let usage = context.stats.collect(&context.state, Detail::All).await?;
     let mut text = metrics::cadvisor(&usage, &context.state.machine);
     super::oom_events::render(&mut text, &usage, &context.state.lookup.pods());
     Ok(exposition(text))

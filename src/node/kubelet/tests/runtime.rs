@@ -581,7 +581,9 @@ async fn server_shows_logs_runs_commands_and_counts() {
     let pod = serde_json::json!({
         "metadata": {"name": "serve", "namespace": "default", "uid": "uid-serve"},
         "spec": {"containers": [{"name": "main", "image": image}]},
-        "status": {"phase": "Running"},
+        "status": {"phase": "Running", "containerStatuses": [
+            {"name": "main", "containerID": format!("containerd://{container_id}"), "state": {"running": {}}},
+        ]},
     });
     let lookup = OnePod {
         pod: Arc::new(serde_json::from_value(pod).unwrap()),
@@ -693,6 +695,11 @@ async fn server_shows_logs_runs_commands_and_counts() {
         "{summary}"
     );
     assert!(summary["node"]["runtime"]["imageFs"]["capacityBytes"].as_u64() > Some(0));
+    assert!(summary["pods"][0]["containers"][0]["rootfs"]["usedBytes"].is_u64());
+    let (_, brief) = served.get("/stats/summary?only_node=true").await;
+    let brief: serde_json::Value = serde_json::from_str(&brief).unwrap();
+    let names = serde_json::json!([{"podRef": summary["pods"][0]["podRef"]}]);
+    assert!(brief["pods"] == names && used(&brief["node"]) > Some(0));
     for path in ["/metrics", "/metrics/cadvisor", "/metrics/resource"] {
         let (code, text) = served.get(path).await;
         assert_eq!(code, 200, "{path}");

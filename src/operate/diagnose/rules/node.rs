@@ -395,16 +395,17 @@ pub(super) fn disk_full(reader: &Reader<'_>, node: &Value) -> Outcome {
     let eviction = reader.event(node, &["EvictionThresholdMet"]);
     let local = reader.facts.local.as_ref();
     let is_local = local.is_some_and(|local| local.name.as_deref() == Some(name));
-    let consumers = consumers(summary).into_iter();
-    let consumers = consumers.map(|(bytes, what)| format!("{what} ({})", size(bytes)));
+    let usage = (capacity > 0).then(|| reader.read(Query::PodUsage(name.to_owned()), Need::Detail));
+    let consumers = usage.and_then(Result::ok).map(consumers);
     let mut cause = text!("The disk of node {name} is full, or was in the last minutes");
     if let Some([size]) =
         check_results(node).find_map(|result| checks::REPLACED_DATA.find(result.message))
     {
         cause += &text!("; {}", stored(&checks::REPLACED_DATA.format([&size])));
     }
-    if capacity > 0 {
-        cause += &format!("; it holds {}", join(consumers));
+    if let Some(consumers) = consumers {
+        let describe = |(bytes, what)| format!("{what} ({})", size(bytes));
+        cause += &format!("; it holds {}", join(consumers.into_iter().map(describe)));
     }
     if let Some([_, pods]) = eviction.and_then(|one| LARGEST_CONSUMERS.find(one.text("message"))) {
         cause += &format!("; the largest Pods at the last eviction: {pods}");

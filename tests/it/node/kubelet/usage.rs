@@ -89,6 +89,14 @@ pub(super) fn metrics(scene: &Scene<'_>) {
         let ours: Vec<&str> = text
             .lines()
             .filter(|line| line.contains("pod=\"measured\""))
+            // As dashboards select them.
+            .filter(|line| {
+                let is_set = |label| {
+                    line.contains(&format!("{label}=\""))
+                        && !line.contains(&format!("{label}=\"\""))
+                };
+                ["id", "image", "name"].into_iter().all(is_set)
+            })
             .collect();
         let families = [
             "container_cpu_cfs_periods_total",

@@ -45,7 +45,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
     let mut report = sampan_check::run(&settings, &is_disabled, &probes, Some(largest_paths));
 
     let node = sampan_data_dir::stored_node_name(&settings).unwrap_or_default();
-    let of_cluster = problems::lines(&list, &node, &report);
+    let of_cluster = problems::lines(&list, &node, &report, false);
     let error = |subject, message| Finding {
         subject,
         severity: Severity::Error,

@@ -1,5 +1,6 @@
 //! The cluster's list of problems, as `sampan status` and `sampan check` show it below the findings of this machine.
 
+use std::fmt::Display;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use sampan_message::{Untrusted, command};
 use sampan_reasons::status::PROBLEMS_LINE;
 use serde_json::{Value, json};
 
-use crate::status::ClientConfig;
+use crate::status::{ClientConfig, brief};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -91,7 +92,12 @@ fn is_in_report(problem: &Problem, node: &str, own: &Report) -> bool {
 
 /// The entries are indented: the installer and scripts read lines that begin with `problem:` and `warning:` as the
 /// findings of this machine. They quote no log, as this output goes into support bundles.
-pub(crate) fn lines(list: &Result<ProblemList, String>, node: &str, own: &Report) -> Vec<String> {
+pub(crate) fn lines(
+    list: &Result<ProblemList, String>,
+    node: &str,
+    own: &Report,
+    is_brief: bool,
+) -> Vec<String> {
     let list = match list {
         Ok(list) => list,
         Err(why) => return vec![format!("unchecked: the problems of the cluster: {why}")],
@@ -110,7 +116,15 @@ pub(crate) fn lines(list: &Result<ProblemList, String>, node: &str, own: &Report
     };
 
     let mut lines = vec![format!("{PROBLEMS_LINE}{summary}")];
-    for problem in others {
+    let shown = |count: usize, max: usize| {
+        if is_brief && brief::is_long(count) {
+            brief::SHOWN
+        } else {
+            max
+        }
+    };
+    let hidden = others.len().saturating_sub(shown(others.len(), usize::MAX));
+    for problem in &others[..others.len() - hidden] {
         let silenced = if problem.silenced { " (silenced)" } else { "" };
         lines.push(format!(
             "  {}{silenced}: {}",
@@ -120,25 +134,31 @@ pub(crate) fn lines(list: &Result<ProblemList, String>, node: &str, own: &Report
         lines.extend(problem.since.map(|time| format!("    since:   {time}")));
         lines.push(format!("    next:    {}", problem.next));
     }
-    let in_progress = list.in_progress.iter();
-    for line in in_progress.map(|one| format!("  in progress: {}", one.cause)) {
-        if !lines.contains(&line) {
-            lines.push(line);
+    lines.extend((hidden > 0).then(|| format!("  and {hidden} more")));
+
+    let mut causes = Vec::new();
+    for cause in list.in_progress.iter().map(|one| &one.cause) {
+        if !causes.contains(&cause) {
+            causes.push(cause);
         }
     }
-    lines.extend(
-        list.unchecked
-            .iter()
-            .take(MAX_AFFECTED)
-            .map(|what| format!("unchecked: {}", Untrusted::from_node(what))),
-    );
-    if list.unchecked.len() > MAX_AFFECTED {
-        lines.push(format!(
-            "unchecked: {} more",
-            list.unchecked.len() - MAX_AFFECTED
-        ));
-    }
+    let max = shown(causes.len(), usize::MAX);
+    lines.extend(limited("  in progress", &causes, max));
+    let unchecked = Vec::from_iter(list.unchecked.iter().map(|what| Untrusted::from_node(what)));
+    let max = shown(unchecked.len(), MAX_AFFECTED);
+    lines.extend(limited("unchecked", &unchecked, max));
     lines
+}
+
+/// A line for each of the first `max` entries, and one that counts the rest.
+fn limited(label: &str, entries: &[impl Display], max: usize) -> Vec<String> {
+    let named = entries
+        .iter()
+        .take(max)
+        .map(|one| format!("{label}: {one}"));
+    let more = entries.len().saturating_sub(max);
+    let rest = (more > 0).then(|| format!("{label}: {more} more"));
+    named.chain(rest).collect()
 }
 
 fn affected(problem: &Problem) -> Option<String> {
@@ -208,7 +228,7 @@ mod tests {
                 problems,
                 ..ProblemList::default()
             };
-            lines(&Ok(list), "a", &own).join("\n")
+            lines(&Ok(list), "a", &own, true).join("\n")
         };
         let text = shown(vec![disk("a", Severity::Warning)]);
         assert_eq!(text, "problems: none besides the findings above");
@@ -220,5 +240,12 @@ mod tests {
             text.contains("\n  critical: disk of a\n") && text.contains("\n  warning: disk of b\n"),
             "{text}"
         );
+
+        let many = (0..1000).map(|number| {
+            let key = format!("node/{number}");
+            Problem::new(key, Severity::Critical, Layer::Node, "down", "du")
+        });
+        let text = shown(many.collect());
+        assert!(text.ends_with("\n  and 997 more"), "{text}");
     }
 }

@@ -1,5 +1,6 @@
 //! `sampan status`: reports the readiness of the server and all nodes, or on an agent that of its own node.
 
+pub(crate) mod brief;
 mod output;
 mod remote;
 mod traffic;
@@ -118,7 +119,7 @@ fn report(installation: Installation, is_quiet: bool, out: &mut Output) -> anyho
         }
         out.say_all(&checked.findings);
         let node = sampan_data_dir::stored_node_name(&settings).unwrap_or_default();
-        out.say_all(problems::lines(&list, &node, &checked));
+        out.say_all(problems::lines(&list, &node, &checked, out.is_brief()));
     }
     ready?;
     match checked.errors().next() {
@@ -176,18 +177,19 @@ async fn show_readiness(
     };
     let report = Report::of(&health, &nodes, &own, ready_word.unwrap_or_default());
     if !is_quiet {
-        show_nodes(&report, &nodes, out);
+        show_nodes(&report, &nodes, ready_word.unwrap_or_default(), out);
     }
     if !is_quiet {
         let client = Client::new(Arc::new(client_config.transport("sampan-status")?));
-        out.say_all(traffic::lines(&client, &nodes, client_config.is_agent).await);
+        let links = traffic::lines(&client, &nodes, client_config.is_agent).await;
+        out.say_first(links, "links");
     }
     // A server that has not been restarted since an upgrade has no such list.
     if shows_tunnels
         && !client_config.is_agent
         && let Ok(tunnels) = list_tunnels(&client_config).await
     {
-        out.say_all(tunnel_lines(&tunnels, &nodes, &own));
+        out.say_first(tunnel_lines(&tunnels, &nodes, &own), "tunnels");
     }
     if !is_quiet && !client_config.is_agent {
         let client = sampan_client::Client::new(std::sync::Arc::new(
@@ -208,11 +210,16 @@ async fn show_readiness(
     Ok(())
 }
 
-fn show_nodes(report: &Report, nodes: &[Node], out: &mut Output) {
+fn show_nodes(report: &Report, nodes: &[Node], ready_word: &str, out: &mut Output) {
     out.record(json!({"nodes": Vec::from_iter(nodes.iter().map(crate::node::list::to_json))}));
-    out.say_all(&report.lines);
+    if out.is_brief() {
+        out.say_all(brief::nodes(report.lines.clone(), ready_word));
+    } else {
+        out.say_all(&report.lines);
+    }
     out.say_all(crate::version_floor::status(nodes));
-    out.say_all(nodes.iter().filter_map(reboot::pending));
+    let reboots = nodes.iter().filter_map(reboot::pending);
+    out.say_first(reboots.collect(), "pending reboots");
 }
 
 async fn show_backups(client: Client, settings: &Settings, out: &mut Output) {

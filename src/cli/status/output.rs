@@ -40,6 +40,15 @@ impl Output {
         }
     }
 
+    /// For lines that grow with the cluster. `what` names them where some are left out.
+    pub(super) fn say_first(&mut self, lines: Vec<String>, what: &str) {
+        if self.is_brief() {
+            self.say_all(super::brief::first(lines, what));
+        } else {
+            self.say_all(lines);
+        }
+    }
+
     /// Adds the keys of `object` to the JSON.
     pub(super) fn record(&mut self, object: Value) {
         if let Value::Object(fields) = object {

@@ -45,11 +45,11 @@ pub(super) async fn report(
     let ready_word = problems::ready(&list, &no_checks);
     let report = Report::of(&health, &nodes, &LocalNode::default(), ready_word);
 
-    show_nodes(&report, &nodes, out);
-    out.say_all(traffic::lines(&client, &nodes, false).await);
+    show_nodes(&report, &nodes, ready_word, out);
+    out.say_first(traffic::lines(&client, &nodes, false).await, "links");
     out.say_all(reboot::status(&client).await);
     show_backups(client, &connection::without_installation(), out).await;
     out.record(problems::to_json(&list, &no_checks));
-    out.say_all(problems::lines(&list, "", &no_checks));
+    out.say_all(problems::lines(&list, "", &no_checks, out.is_brief()));
     Ok(())
 }

@@ -20,10 +20,10 @@ GROUPS = {
     "/apis/coordination.k8s.io/v1": "Lease",
     "/apis/discovery.k8s.io/v1": "EndpointSlice",
     "/apis/policy/v1": "PodDisruptionBudget",
-    "/apis/storage.k8s.io/v1": "StorageClass",
+    "/apis/storage.k8s.io/v1": "StorageClass CSIDriver CSINode VolumeAttachment",
 }
 PREFIXES = {kind: prefix for prefix, kinds in GROUPS.items() for kind in kinds.split()}
-CLUSTER_SCOPED = {"PersistentVolume", "Namespace", "Node", "StorageClass"}
+CLUSTER_SCOPED = {"PersistentVolume", "Namespace", "Node", "StorageClass", "CSIDriver", "CSINode", "VolumeAttachment"}
 PLURALS = {"Endpoints": "endpoints", "StorageClass": "storageclasses"}
 
 

@@ -27,6 +27,23 @@ DELIBERATE = {
         r"\w+ Process/\S+: directory=\S+ drwxrw[sx]rw[tx] 0:\d+ \((configMap|secret|downwardAPI|projected)\)$",
     "Downward API volumes are on the disk":
         r"\w+ Process/\S+: filesystem=\S+ \w+ \(downwardAPI\)$",
+    "What a Pod leaves behind is removed at once, and by upstream up to minutes later":
+        r"upstream Leftover/",
+    "The Node has Sampan's own role, annotations and condition, and no kubelet of ours reads the TTL":
+        r"Sampan Node: (annotation=sampan.io/|label=node-role.kubernetes.io/|NodeCheckFailed=)"
+        r"|upstream Node: annotation=node.alpha.kubernetes.io/ttl$",
+    "The runtime's version keeps the suffix of its distribution":
+        r"upstream Node: nodeInfo.containerRuntimeVersion=containerd://1.6.20$"
+        r"|Sampan Node: nodeInfo.containerRuntimeVersion=containerd://1.6.20~",
+    "cAdvisor's series are absent for the cgroups of Pods and of the node, and for a sandbox but for its network":
+        r"upstream Metric/metrics/cadvisor/\w+: labels=(cpu,|device,)?id(,interface|,namespace,pod=\S+)?$"
+        r"|upstream Metric/metrics/cadvisor/(?!container_network)\w+: labels=(cpu,)?id,image,name,namespace,pod=",
+    "These series have fewer labels":
+        r"upstream Metric/metrics/(cadvisor/machine_\w+: labels=boot_id,machine_id,system_uuid"
+        r"|volume_manager_total_volumes: labels=plugin_name,state)$"
+        r"|Sampan Metric/metrics/(cadvisor/machine_\w+: labels=boot_id|volume_manager_total_volumes: labels=state)$",
+    "Each container has the size of its writable layer, and each claim that of its file system":
+        r"Sampan Metric/metrics/(cadvisor/container_fs_usage_bytes|kubelet_volume_stats_\w+): ",
 }
 
 # The twins run upstream's 1.34, and we serve 1.37.
@@ -37,6 +54,8 @@ NEWER = {
         r"Sampan StatefulSet/\S+: spec.updateStrategy.rollingUpdate.maxUnavailable=1$",
     "Suspending a Job clears its start time":
         r"upstream Job/\S+ suspended: status.startTime=",
+    "A Node declares its features":
+        r"Sampan Node: status=declaredFeatures$",
 }
 
 # In the Compose twin, upstream is Docker.
@@ -72,7 +91,21 @@ Conditional = dict[str, tuple[str, Callable[[Situation], set[str]]]]
 
 DELIBERATE_IN_PLACES: Conditional = {
     "The mount point of a nested volume is made only when its container starts":
-        (r"directory=\S+/(below|in\d+) ", situations.processes_beside_refused_container),
+        (r"directory=\S+/(below|in\d+) ", situations.processes_beside_waiting_container),
+    "An evicted Pod is Failed, and keeps the states and logs of its containers":
+        (r"(phase|reason|Initialized|Ready|ContainersReady|state|lastState|restartCount)=|kubectl\?",
+         situations.evicted_pods),
+    "A stopped Pod that waits for its driver keeps its status and logs, where upstream may fall back to Pending":
+        (r"(phase|Initialized|Ready|ContainersReady|state|lastState|restartCount|ready)=|kubectl\?",
+         situations.pods_awaiting_driver),
+    "Disk pressure also removes the previous run of a container that stays":
+        (r"kubectl\?previous=", situations.logs_after_disk_pressure),
+    "The log of the previous run is there, which upstream often forgets":
+        (r"kubectl\?previous=", situations.logs_forgotten_by_upstream),
+    "A metric that no dashboard of Pods or volumes needs may be absent, and some appear only once they count something":
+        (r"labels=", situations.optional_metrics_of_one_side),
+    "Newer: a Pod reports its sandbox before it pulls an image":
+        (r"PodReadyToStartContainers=", situations.pods_in_delayed_pull),
 }
 
 COMPOSE_IN_PLACES: Conditional = {
@@ -146,7 +179,7 @@ PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
     "The Pods of a node that reports Ready=False stay ready when the control plane restarts":
         (r"", situations.has_restarted_beside_unready_node),
     "A container that exits with 0 when its sandbox is replaced runs again, even behind init containers":
-        (r"Pod/|Container/|Process/|Step/|Disk", situations.has_restarted_behind_init_containers),
+        (r"Pod/|Container/|Process/|Log/|Driver|Step/|Disk", situations.has_restarted_behind_init_containers),
     "A Compose service that looks like a server is kept running without `restart: always` too; `up` warns of it":
         (r"App/web|Log/web|Files/|Network/|Port/|Directory", situations.has_revived_server),
     "`restart: true` in `depends_on` also restarts a service when its stopped dependency starts again":

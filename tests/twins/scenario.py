@@ -10,7 +10,7 @@ from client import Json
 # Stands for the scenario's namespace, which also begins the names of its nodes and volumes.
 NAMESPACE = "$NS"
 # The verbs of steps that reach every scenario on the machine.
-SHARED_VERBS = ("restart", "power-cut")
+SHARED_VERBS = ("restart", "power-cut", "fill-disk", "free-disk")
 
 
 def namespace_of(number: int) -> str:

@@ -4,6 +4,12 @@ from dataclasses import dataclass
 
 from scenario import Facts, Scenario
 
+# The kubelet's metrics that dashboards and autoscalers of Pods and volumes rest on.
+REQUIRED_METRICS = re.compile(
+    r"/((container|pod|node)_(cpu_usage_seconds_total|memory_working_set_bytes)|container_start_time_seconds"
+    r"|container_memory_(cache|rss|swap|usage_bytes)|container_network_\w+|container_cpu_cfs_\w+|container_oom_events_total"
+    r"|machine_(cpu_cores|memory_bytes)|kubelet_(node_name|running_pods|running_containers|volume_stats_\w+))$")
+
 
 @dataclass(frozen=True)
 class Situation:
@@ -69,9 +75,49 @@ def jobs_completed_by_deletion(situation: Situation) -> set[str]:
     return (complete & awaiting_failure) - with_completions if situation.has_deleted("Namespace") else set()
 
 
-def processes_beside_refused_container(situation: Situation) -> set[str]:
-    pods = find(situation.theirs & situation.ours, r"Container/(\w+)/\w+: state=waiting CreateContainerConfigError")
+def processes_beside_waiting_container(situation: Situation) -> set[str]:
+    waiting = r"Container/([^/]+)/\w+: state=waiting (CreateContainerConfigError|PodInitializing|ErrImagePull)"
+    pods = find(situation.theirs & situation.ours, waiting)
     return {process for pod in pods for process in find(situation.theirs, rf"(Process/{pod}/\w+): ")}
+
+
+def evicted_pods(situation: Situation) -> set[str]:
+    """The subjects of those that Sampan has evicted, and that have ended on upstream too."""
+    pods = (find(situation.ours, r"Pod/(\w+): reason=Evicted$")
+            & find(situation.theirs, r"Pod/(\w+): phase=(Failed|Succeeded)$"))
+    return subjects_of(situation, pods)
+
+
+def subjects_of(situation: Situation, pods: set[str]) -> set[str]:
+    return {subject for pod in pods for subject in find(situation.ours, rf"((Pod|Container|Log)/{pod}(/\w+)?): ")}
+
+
+def pods_awaiting_driver(situation: Situation) -> set[str]:
+    """The subjects of those that terminate on both sides, with no process, during an outage of the driver."""
+    verbs = [step.verb for step in situation.steps if step.kind == "Driver"]
+    if not verbs or verbs[-1] in ("install", "recover"):
+        return set()
+    terminating = find(situation.theirs & situation.ours, r"Pod/(\w+): terminating=True")
+    return subjects_of(situation, terminating - find(situation.theirs | situation.ours, r"Process/(\w+)/"))
+
+
+def logs_after_disk_pressure(situation: Situation) -> set[str]:
+    had_pressure = any(step.verb == "fill-disk" for step in situation.steps)
+    return find(situation.ours, r"(Log/\S+): kubectl\?previous=true=none$") if had_pressure else set()
+
+
+def logs_forgotten_by_upstream(situation: Situation) -> set[str]:
+    return find(situation.theirs, r"(Log/\S+): kubectl\?previous=true=none$")
+
+
+def optional_metrics_of_one_side(situation: Situation) -> set[str]:
+    theirs, ours = (find(facts, r"(Metric/\S+): ") for facts in (situation.theirs, situation.ours))
+    return {subject for subject in theirs ^ ours if subject in ours or not REQUIRED_METRICS.search(subject)}
+
+
+def pods_in_delayed_pull(situation: Situation) -> set[str]:
+    verbs = [step.verb for step in situation.steps if step.kind == "Registry"]
+    return {"Pod/second"} if verbs == ["delay"] else set()
 
 
 def has_finished_surplus_pod(situation: Situation) -> bool:
@@ -148,7 +194,7 @@ def has_restarted_behind_init_containers(situation: Situation) -> bool:
     pod = last.name.partition("/")[0]
     specs = [step.arguments["spec"] for step in situation.steps
              if (step.verb, step.kind, step.name) == ("create", "Pod", pod)]
-    if last.verb != "kill-sandbox" or specs[-1]["restartPolicy"] != "OnFailure" or not specs[-1]["initContainers"]:
+    if last.verb != "kill-sandbox" or not specs or specs[-1]["restartPolicy"] != "OnFailure" or not specs[-1]["initContainers"]:
         return False
 
     completed = find(situation.theirs, rf"Container/{pod}/(\w+): state=terminated Completed 0")

@@ -6,72 +6,89 @@ from pathlib import Path
 
 from client import Client, url
 from machines import Machine, until
+from node.home import Home
 from node.observe import container_processes
 from scenario import Step
 
-# What a claim and a host directory hold at first: an app's private files, and a public one.
-FIRST_FILES = {"": 0o755, "private/": 0o700, "private/key": 0o600, "file": 0o644}
-FIRST_OWNER = 1000
+# Twice the limits that Pods are drawn with.
+EXCESS_BYTES = 16 << 20
 
 
-def home_of(machine: Machine, namespace: str) -> Path:
-    return Path(machine.disk, "twins", namespace)
+def set_up(home: Home, client: Client) -> None:
+    home.create()
+    client.create("Namespace", "", {"metadata": {"name": home.namespace}}).checked()
+    client.create("ServiceAccount", home.namespace, {"metadata": {"name": "default"}})
+    until(lambda: home.machine.api("GET", url("ConfigMap", home.namespace, "kube-root-ca.crt")))
 
 
-def set_up(machine: Machine, client: Client, namespace: str) -> None:
-    home = home_of(machine, namespace)
-    for pod in "first", "second":
-        (home / "notes" / pod).mkdir(parents=True)
-        (home / "notes" / pod).chmod(0o777)
-    for volume in "claim", "host":
-        for name, mode in FIRST_FILES.items():
-            path = home / volume / name
-            if not name or name.endswith("/"):
-                path.mkdir()
-            else:
-                path.write_text("kept\n")
-            path.chmod(mode)
-            os.chown(path, FIRST_OWNER, FIRST_OWNER)
-
-    client.create("Namespace", "", {"metadata": {"name": namespace}}).checked()
-    client.create("ServiceAccount", namespace, {"metadata": {"name": "default"}})
-    until(lambda: machine.api("GET", url("ConfigMap", namespace, "kube-root-ca.crt")))
-
-
-def perform_step(machine: Machine, client: Client, namespace: str, step: Step) -> str:
+def perform_step(home: Home, client: Client, step: Step) -> str:
     """Returns the outcome as a fact."""
-    step = step.placed_in(namespace)
-    if step.kind == "Container":
-        pid = container_processes(machine).get(f"{namespace}/{step.name}")
-        if pid:
-            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-                disturb(machine, namespace, step, pid)
-        return f"Step/{step.verb}: found={bool(pid)}"
+    step = step.placed_in(home.namespace)
+    match step.kind:
+        case "Container":
+            pid = container_processes(home.machine).get(f"{home.namespace}/{step.name}")
+            if pid:
+                with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                    disturb(home, step, pid)
+            return f"Step/{step.verb}: found={bool(pid)}"
+        case "Driver" | "Registry" | "Gate" | "Manifest":
+            change_files(home, step)
+            return f"Step/{step.verb} {step.kind}: done"
+        case _:
+            return f"Step/{step.verb} {step.kind}: response={request(home, client, step)}"
 
+
+def request(home: Home, client: Client, step: Step) -> int:
     if (step.verb, step.kind) == ("create", "Pod"):
         # An earlier Pod of that name may have left them as another user.
-        for file in (home_of(machine, namespace) / "notes" / step.name).iterdir():
-            file.unlink()
+        for file in (home.notes / step.name).iterdir():
+            if file.suffix != ".gate":
+                file.unlink()
 
-    path = url(step.kind, namespace, step.name)
+    path = url(step.kind, home.namespace, step.name)
     match step.verb:
         case "create":
-            response = client.create_named(step.kind, namespace, step.name, step.arguments)
+            return client.create_named(step.kind, home.namespace, step.name, step.arguments).code
         case "patch":
-            response = client.request("PATCH", path, step.arguments, "strategic-merge")
+            return client.request("PATCH", path, step.arguments, "strategic-merge").code
         case _:
-            response = client.request("DELETE", path)
-    return f"Step/{step.verb} {step.kind}: response={response.code}"
+            return client.request("DELETE", path, step.arguments or None).code
 
 
-def disturb(machine: Machine, namespace: str, step: Step, pid: int) -> None:
+def change_files(home: Home, step: Step) -> None:
+    match step.verb:
+        case "write":
+            # The next version may run as another user.
+            for file in (home.notes / step.name).iterdir():
+                file.chmod(0o666)
+            home.write(home.manifest, step.arguments)
+        case "remove":
+            home.manifest.unlink(missing_ok=True)
+        case "hold":
+            home.gate(*step.name.split("/")).touch()
+        case "release":
+            home.gate(*step.name.split("/")).unlink(missing_ok=True)
+        case "install":
+            home.write(home.driver_settings, step.arguments)
+        case "recover":
+            home.outage.unlink(missing_ok=True)
+        case mode:
+            home.write(home.outage, {"peer": step.kind, "mode": mode, **step.arguments})
+            if (mode, step.kind) == ("vanish", "Driver") and home.driver_settings.exists():
+                until(home.obstructed.exists)
+
+
+def disturb(home: Home, step: Step, pid: int) -> None:
     match step.verb:
         case "signal":
             os.kill(pid, signal.Signals[step.arguments["signal"]])
         case "fail-probe":
-            (home_of(machine, namespace) / "notes" / f"{step.name}.{step.arguments['file']}").unlink()
+            (home.notes / f"{step.name}.{step.arguments['file']}").unlink()
+        case "exceed-storage":
+            Path(f"/proc/{pid}/root{step.arguments['directory']}/excess").write_bytes(bytes(EXCESS_BYTES))
+            (home.notes / f"{step.name}.exceeds").touch()
         case _:
-            os.kill(sandbox_process(machine, pid), signal.SIGKILL)
+            os.kill(sandbox_process(home.machine, pid), signal.SIGKILL)
 
 
 def sandbox_process(machine: Machine, container: int) -> int:

@@ -14,6 +14,7 @@ VISIBLE_PATHS = ("v", "var/run/secrets", "etc/hosts", "etc/hostname", "etc/resol
 MOUNT_FLAGS = {"ro", "rw", "noexec", "nosuid", "nodev"}
 # Each system has its own content in these.
 CREDENTIALS = ("token", "ca.crt")
+MAX_CONTENT_BYTES = 4096
 
 
 def container_processes(machine: Machine) -> dict[str, int]:
@@ -35,12 +36,28 @@ def container_of(pod: Json, name: str) -> Json:
     return next(entry for entry in containers if entry["name"] == name)
 
 
+def uid_on_node(pod: Json) -> str:
+    """A static Pod has another UID than its mirror."""
+    metadata = pod["metadata"]
+    return str(metadata.get("annotations", {}).get("kubernetes.io/config.mirror", metadata["uid"]))
+
+
+def waiting_reason(pod: Json, status: Json) -> str:
+    """While a pull fails, several reasons take turns. They all count as ErrImagePull."""
+    reason: str = status["state"].get("waiting", {}).get("reason", "")
+    awaits_image = status["image"] != container_of(pod, status["name"])["image"]
+    is_pull_failure = reason == "ImagePullBackOff" or (reason == "CrashLoopBackOff" and awaits_image)
+    return "ErrImagePull" if is_pull_failure else reason
+
+
 def status_facts(pod: Json) -> Iterator[str]:
     name = pod["metadata"]["name"]
     status = pod["status"]
     for key in "phase", "reason", "qosClass":
         yield f"Pod/{name}: {key}={status.get(key)}"
     yield f"Pod/{name}: terminating={'deletionTimestamp' in pod['metadata']}"
+    yield from (f"Pod/{name}: annotation={key}" for key in pod["metadata"].get("annotations", {}))
+    yield from (f"Pod/{name}: owner={owner['kind']}" for owner in pod["metadata"].get("ownerReferences", []))
     for entry in status.get("conditions", []):
         yield f"Pod/{name}: {entry['type']}={entry['status']} {entry.get('reason', '')}"
 
@@ -53,7 +70,8 @@ def status_facts(pod: Json) -> Iterator[str]:
             yield f"{subject}: restartCount={entry['restartCount']}"
         for key in "state", "lastState":
             for kind, state in entry.get(key, {}).items():
-                yield f"{subject}: {key}={kind} {state.get('reason', '')} {state.get('exitCode', '')}"
+                reason = waiting_reason(pod, entry) if kind == "waiting" else state.get("reason", "")
+                yield f"{subject}: {key}={kind} {reason} {state.get('exitCode', '')}"
 
 
 def note_facts(notes: Path) -> Iterator[str]:
@@ -96,7 +114,8 @@ def file_facts(root: Path, path: str) -> Iterator[str]:
         status = (root / path).stat()
         owner = f"/{path} {stat.filemode(status.st_mode)} {status.st_uid}:{status.st_gid}"
         if not stat.S_ISDIR(status.st_mode):
-            content = "" if path.endswith(CREDENTIALS) else (root / path).read_text()
+            is_compared = status.st_size <= MAX_CONTENT_BYTES and not path.endswith(CREDENTIALS)
+            content = (root / path).read_text() if is_compared else ""
             yield f"file={owner}"
             yield f"content=/{path} {content!r}"
             return

@@ -5,11 +5,22 @@ from random import Random
 from client import Json
 from scenario import NAMESPACE, some
 
-# The scenario's directory on the node. It holds `notes`, and `claim` and `host`, which begin with the same files.
+# The scenario's directory on the node. It holds `notes`, and `claim`, `host` and `inline`, which begin with the same files.
 HOME = f"/var/twins/{NAMESPACE}"
+DRIVER = f"{NAMESPACE}.csi.test"
 FILE_MODES = [0o400, 0o440, 0o644, 0o755]
 # Paths of a ConfigMap's or Secret's item, in the spellings that the API accepts.
 ITEM_PATHS = ["a", "renamed", "dir/a", "dir/deep/a", "./a", "dir//a", ".hidden", "dir/./a"]
+
+
+@dataclass(frozen=True)
+class Storage:
+    """What a scenario offers its Pods."""
+
+    # The mount options of the claim's volume, if there is a claim.
+    claim_options: list[str] | None = None
+    # Those of the CSI driver, if it serves the claim.
+    capabilities: list[str] | None = None
 
 
 @dataclass(frozen=True)
@@ -62,14 +73,18 @@ def draw_volume(rng: Random, kind: str) -> Volume:
             return Volume({"projected": {"sources": sources, **mode}}, file, is_projected=True)
 
 
-def draw_volumes(rng: Random, claim_options: list[str] | None) -> dict[str, Volume]:
-    """`claim_options` are the mount options of the claim's volume, if there is a claim."""
-    kinds = ["emptyDir", "emptyDir", "hostPath", "configMap", "configMap", "secret", "downwardAPI", "projected"]
+def draw_volumes(rng: Random, storage: Storage, is_static: bool) -> dict[str, Volume]:
+    kinds = ["emptyDir", "emptyDir", "hostPath", "downwardAPI"]
+    kinds += [] if is_static else ["configMap", "configMap", "secret", "projected"]
     volumes = {f"{kind.lower()}{number}": draw_volume(rng, kind)
                for number, kind in enumerate(rng.sample(kinds, rng.randint(1, 3)))}
-    if claim_options is not None:
+    if storage.capabilities is not None and rng.random() < 0.4:
+        inline = {"driver": DRIVER, **some(rng, 0.4, fsType="ext4", volumeAttributes={"size": "small"},
+                                           nodePublishSecretRef={"name": "login"})}
+        volumes["inline"] = Volume({"csi": inline}, "file", is_writable=True)
+    if storage.claim_options is not None:
         source = {"claimName": "claim", **some(rng, 0.2, readOnly=True)}
-        is_writable = "ro" not in claim_options and "readOnly" not in source
+        is_writable = "ro" not in storage.claim_options and "readOnly" not in source
         volumes["claim"] = Volume({"persistentVolumeClaim": source}, "file", is_writable=is_writable)
     return volumes
 

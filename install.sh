@@ -223,9 +223,9 @@ build_quick() {
 }
 
 # The memory that the profile `dist` needs, in GiB: the peak of its link, which is one process, and a margin.
-# That peak was 6.3 GB for amd64 and 16.4 GB for arm64. The target decides, not this machine (docs/decisions/0370).
-dist_memory_amd64=7
-dist_memory_arm=16
+# docs/decisions/0370 has that peak for each target, and says why the outliner is off.
+dist_memory=7
+no_outliner=llvm-args=-enable-machine-outliner=never
 
 # Prints the whole GiB of memory that a build can have, or nothing if that is unknown.
 available_memory() {
@@ -237,13 +237,11 @@ available_memory() {
 # `dist` adds link-time optimisation, which makes the executable a third smaller, and the order of the hot functions.
 build_optimised() {
     say "building (40 minutes or more on two cores; with --quick, under 15)"
-    needed=$dist_memory_arm
-    [ "$arch" != amd64 ] || needed=$dist_memory_amd64
     available=$(available_memory)
     if [ -z "$available" ]; then
         say "cannot tell how much memory is free: the executable will be larger than a published one"
-    elif [ "$available" -lt "$needed" ]; then
-        say "less than $needed GiB of memory is free: the executable will be larger than a published one"
+    elif [ "$available" -lt "$dist_memory" ]; then
+        say "less than $dist_memory GiB of memory is free: the executable will be larger than a published one"
     else
         profile=dist
         build_ordered && return
@@ -259,12 +257,15 @@ build_ordered() {
     if [ "$is_cross" = 1 ]; then
         cargo_build
     elif linker_script=$("$here/packaging/linker-script" --try 2>/dev/null); then
-        (cd "$here" && cargo rustc --profile "$profile" --locked --bin sampan -- -C "link-arg=-T$linker_script")
+        link_natively -C "link-arg=-T$linker_script"
     else
         say "this linker cannot order functions: the node will need a little more memory"
-        cargo_build
+        link_natively
     fi
 }
+
+# link_natively [OPTIONS]: the options are rustc's, for the last crate.
+link_natively() { (cd "$here" && cargo rustc --profile "$profile" --locked --bin sampan -- -C "$no_outliner" "$@"); }
 
 # cargo_build [OPTIONS]: the options are those of a native build.
 cargo_build() {

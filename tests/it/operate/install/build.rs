@@ -111,7 +111,7 @@ fn the_profile_follows_the_memory_that_the_link_needs() {
     shell_in(
         clone.path(),
         r#"sed -i '$d' install.sh
-        echo 'set -eu; arch=$1 is_cross=$2 here=/nowhere; cargo_build() { echo "built $profile"; }; build_optimised' >>install.sh"#,
+        echo 'set -eu; arch=$1 is_cross=$2 here=/nowhere; cargo_build() { echo "built $profile"; }; link_natively() { cargo_build; }; build_optimised' >>install.sh"#,
     );
     machine.fake(
         "sysctl",
@@ -122,12 +122,12 @@ fn the_profile_follows_the_memory_that_the_link_needs() {
         (available(6), "", "amd64", "0", "release"),
         (available(7), "", "amd64", "0", "dist"),
         (available(7), "", "amd64", "1", "dist"),
-        (available(15), "", "arm64", "0", "release"),
-        (available(15), "", "arm64", "1", "release"),
-        (available(15), "", "armv7", "1", "release"),
-        (available(16), "", "arm64", "1", "dist"),
-        (String::new(), "16", "arm64", "1", "release"),
-        (String::new(), "24", "arm64", "1", "dist"),
+        (available(6), "", "arm64", "1", "release"),
+        (available(7), "", "arm64", "0", "dist"),
+        (available(7), "", "arm64", "1", "dist"),
+        (available(7), "", "armv7", "1", "dist"),
+        (String::new(), "8", "arm64", "1", "release"),
+        (String::new(), "16", "arm64", "1", "dist"),
         (String::new(), "", "arm64", "1", "release"),
     ] {
         set_meminfo(&machine, &meminfo);

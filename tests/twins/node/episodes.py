@@ -13,9 +13,11 @@ ENDLESS_GRACE_SECONDS = 3600
 
 @dataclass(frozen=True)
 class Episode:
-    # The operation is under way after these steps. The kubelet may restart before the others.
+    # The operation is under way after these steps.
     beginning: list[Step]
     ending: list[Step]
+    # Whether the kubelet may restart between the two.
+    spans_restart: bool = True
 
 
 def draw_episode(history: History) -> Episode:
@@ -46,7 +48,8 @@ def driver_outage(history: History) -> Episode:
         beginning = [outage, history.delete("first")]
         # A new Pod waits for a call that is under way, but not for one that has failed.
         successors = [dataclasses.replace(history.create("first"), settles=mode == "fail")] if rng.random() < 0.5 else []
-        return Episode(beginning, [*successors, recovery])
+        # Kept: after a restart, upstream never unstages a volume that no Pod has.
+        return Episode(beginning, [*successors, recovery], spans_restart=False)
 
     # A volume is staged only for its first Pod.
     beginning = [history.delete("first")] if operation == "Stage" else []

@@ -39,7 +39,7 @@ def around_restart(history: History) -> list[Step]:
         return [history.draw_event(), history.draw_event(), Step("restart"), history.draw_event()]
 
     episode = draw_episode(history)
-    if rng.random() < 0.4:
+    if rng.random() < 0.4 and episode.spans_restart:
         return [*episode.beginning, Step("restart"), *episode.ending]
     return [*episode.beginning, *episode.ending, Step("restart"), history.draw_event()]
 

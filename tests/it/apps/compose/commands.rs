@@ -158,7 +158,7 @@ fn run_below_an_init_never_succeeds_on_cut_output(project: &Project) {
     // Without a command there is nothing to exec.
     let runtime = project.sampan("kubectl get nodes -o wide");
     let ended = output(&mut project.command(&format!("{run} </dev/null")));
-    let said = String::from_utf8_lossy(&ended.stderr);
+    let said = String::from_utf8_lossy(&ended.stdout);
     let is_affected = runtime.contains("containerd://1.6.20");
     assert_eq!(said.contains("may have dropped"), is_affected, "{said}");
     assert_eq!(ended.status.success(), !is_affected, "{said}");

@@ -404,7 +404,7 @@ fn a_clone_is_built_with_the_profile_that_fits_into_memory() {
     machine.fake(
         "cargo",
         &format!(
-            r#"[ "$1" = build ] || exec echo cargo 1.100.0
+            r#"[ "$2" = --profile ] || exec echo cargo 1.100.0
             echo "profile $3"; [ "$3" != "$KILLED" ] && install -D {target}/stub "{target}/$3/sampan""#
         ),
     );

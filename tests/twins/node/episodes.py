@@ -64,8 +64,9 @@ def registry_outage(history: History) -> Episode:
     operation = "manifests" if mode == "vanish" else rng.choice(["manifests", "blobs"])
     outage = Step(mode, "Registry", arguments={"operation": operation}, settles=False)
     recovery = Step("recover", "Registry")
-    # Kept: upstream reports no status while a pull hangs, and no failed pull of a sidecar.
-    if mode != "delay" and rng.random() < 0.4:
+    # Kept: upstream reports no status while a pull hangs, and no failed pull of a sidecar. With another policy, it takes
+    # a container that it has stopped for a new image for completed.
+    if mode != "delay" and history.pods["first"]["spec"]["restartPolicy"] == "Always" and rng.random() < 0.4:
         return Episode([outage, Step("patch", "Pod", "first", history.image_patch("app"))], [recovery])
 
     beginning = [outage, history.create("second")]

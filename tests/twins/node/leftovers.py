@@ -36,7 +36,7 @@ def link_targets(directory: Path) -> Iterator[str]:
 def driver_facts(home: Home, names: dict[str, str]) -> Iterator[str]:
     """`names` are those of the scenario's Pods, by UID."""
     report = home.driver_report()
-    yield from (f"Driver: staged={volume}" for volume in report.get("staged", {}).values())
-    for path, volume in report.get("published", {}).items():
-        yield f"Driver: published={volume} for {[names.get(uid) for uid in UID.findall(path)]}"
-    yield from (f"Driver: {call}" for call in report.get("calls", []))
+    yield from (f"Driver: staged={volume} {arguments}" for volume, arguments in report.get("staged", {}).values())
+    for path, (volume, arguments) in report.get("published", {}).items():
+        yield f"Driver: published={volume} for {[names.get(uid) for uid in UID.findall(path)]} {arguments}"
+    yield from (f"Driver: violation={text}" for text in report.get("violations", []))

@@ -28,7 +28,8 @@ class Progress:
 
     def awaits_unstaging(self) -> bool:
         report = self.home.driver_report()
-        return bool(report.get("staged")) and "claim" not in report["published"].values() and not self.outage()
+        is_published = any(volume == "claim" for volume, _ in report.get("published", {}).values())
+        return bool(report.get("staged")) and not is_published and not self.outage()
 
     def is_pod_settled(self, pod: Json) -> bool:
         """Whether every container runs, has ended for good, or is refused or held up."""

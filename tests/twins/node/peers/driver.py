@@ -16,6 +16,9 @@ CAPABILITIES = {"stage": 1, "multi-writer": 5, "mount-group": 6}
 # Each system has a value of its own for this.
 POD_UID = "csi.storage.k8s.io/pod.uid"
 
+# By path: the volume, and the arguments of the call that mounted it.
+Mounts = dict[str, tuple[str, str]]
+
 
 def describe_capability(capability: Message) -> str:
     mount = capability.message(2)
@@ -38,10 +41,9 @@ class Driver:
         self.lock = threading.Lock()
         # The volumes for which a call is under way.
         self.busy: set[str] = set()
-        # The volume at each path.
-        self.staged: dict[str, str] = {}
-        self.published: dict[str, str] = {}
-        self.calls: set[str] = set()
+        self.staged: Mounts = {}
+        self.published: Mounts = {}
+        self.violations: set[str] = set()
 
     def follow_script(self) -> None:
         """Vanishes, or comes back. Its mounts stay."""
@@ -91,7 +93,8 @@ class Driver:
                     context.abort(grpc.StatusCode.INTERNAL, "the storage does not answer")
                 with self.lock:
                     run(volume, request)
-                    self.script.report({"staged": self.staged, "published": self.published, "calls": list(self.calls)})
+                    self.script.report({"staged": self.staged, "published": self.published,
+                                        "violations": list(self.violations)})
             finally:
                 self.busy.remove(volume_id)
             return b""
@@ -99,21 +102,16 @@ class Driver:
         return grpc.unary_unary_rpc_method_handler(handle, request_deserializer=Message)
 
     def stage(self, volume: str, request: Message) -> None:
-        maps = describe_maps(request, attachment=2, secrets=5, context=6)
-        # Sampan stages a volume again for each Pod, which has no effect.
-        if os.path.realpath(request.text(3)) not in self.staged:
-            self.calls.add(f"stage={volume} {describe_capability(request.message(4))} {maps}")
-        self.mount(volume, request.text(3), "rw", self.staged)
+        arguments = f"{describe_capability(request.message(4))} {describe_maps(request, attachment=2, secrets=5, context=6)}"
+        self.mount(volume, request.text(3), "rw", arguments, self.staged)
 
     def publish(self, volume: str, request: Message) -> None:
-        access = "ro" if request.numbers[6] else "rw"
-        maps = describe_maps(request, attachment=2, secrets=7, context=8)
-        self.calls.add(f"publish={volume} {access} {describe_capability(request.message(5))} {maps}")
         if volume == "claim" and "stage" in self.capabilities and os.path.realpath(request.text(3)) not in self.staged:
-            self.calls.add("forbidden=a volume is published that is not staged")
+            self.violations.add("a volume is published that is not staged")
 
+        arguments = f"{describe_capability(request.message(5))} {describe_maps(request, attachment=2, secrets=7, context=8)}"
         Path(request.text(4)).mkdir(exist_ok=True)
-        self.mount(volume, request.text(4), access, self.published)
+        self.mount(volume, request.text(4), "ro" if request.numbers[6] else "rw", arguments, self.published)
 
     def unpublish(self, _: str, request: Message) -> None:
         self.unmount(request.text(2), self.published)
@@ -121,17 +119,17 @@ class Driver:
             os.rmdir(request.text(2))
 
     def unstage(self, volume: str, request: Message) -> None:
-        if volume in self.published.values():
-            self.calls.add("forbidden=a volume is unstaged that is still published")
+        if any(name == volume for name, _ in self.published.values()):
+            self.violations.add("a volume is unstaged that is still published")
         self.unmount(request.text(2), self.staged)
 
-    def mount(self, volume: str, path: str, access: str, mounts: dict[str, str]) -> None:
+    def mount(self, volume: str, path: str, access: str, arguments: str, mounts: Mounts) -> None:
         path = os.path.realpath(path)
         if path not in mounts:
             subprocess.run(["mount", "-n", "-o", f"bind,{access}", self.script.home / volume, path], check=True)
-            mounts[path] = volume
+            mounts[path] = volume, f"{access} {arguments}"
 
-    def unmount(self, path: str, mounts: dict[str, str]) -> None:
+    def unmount(self, path: str, mounts: Mounts) -> None:
         path = os.path.realpath(path)
         if path in mounts:
             subprocess.run(["umount", "-n", path], check=True)

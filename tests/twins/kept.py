@@ -100,6 +100,10 @@ DELIBERATE_IN_PLACES: Conditional = {
          situations.pods_awaiting_driver),
     "Disk pressure also removes the previous run of a container that stays":
         (r"kubectl\?previous=", situations.logs_after_disk_pressure),
+    "Images from archives outlast disk pressure, so the Node still lists some":
+        (r"status=images$", situations.node_emptied_by_upstream),
+    "After a restart, the claim of a terminating Pod has no metrics":
+        (r"labels=", situations.metrics_of_terminating_claim),
     "The log of the previous run is there, which upstream often forgets":
         (r"kubectl\?previous=", situations.logs_forgotten_by_upstream),
     "A metric that no dashboard of Pods or volumes needs may be absent, and some appear only once they count something":

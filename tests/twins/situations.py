@@ -106,6 +106,16 @@ def logs_after_disk_pressure(situation: Situation) -> set[str]:
     return find(situation.ours, r"(Log/\S+): kubectl\?previous=true=none$") if had_pressure else set()
 
 
+def node_emptied_by_upstream(situation: Situation) -> set[str]:
+    had_pressure = any(step.verb == "fill-disk" for step in situation.steps)
+    return {"Node"} if had_pressure and "Node: status=images" in situation.ours else set()
+
+
+def metrics_of_terminating_claim(situation: Situation) -> set[str]:
+    is_terminating = "Pod/first: terminating=True" in situation.theirs & situation.ours
+    return find(situation.theirs, r"(Metric/metrics/kubelet_volume_stats_\w+): ") if is_terminating else set()
+
+
 def logs_forgotten_by_upstream(situation: Situation) -> set[str]:
     return find(situation.theirs, r"(Log/\S+): kubectl\?previous=true=none$")
 

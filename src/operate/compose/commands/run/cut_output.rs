@@ -1,15 +1,16 @@
 //! Tells which runtimes drop the end of a container's output: what is still buffered when the container exits.
 
 use sampan_api::json::Json as _;
+use sampan_message::Untrusted;
 use serde_json::Value;
 
-/// The first of these nodes' runtimes that does, as its node names it.
+/// The first of these nodes' runtimes that does, as its node names it, and safe to print.
 pub(super) fn affected_runtime(nodes: &[Value]) -> Option<String> {
     nodes
         .iter()
         .map(|node| node.text("status.nodeInfo.containerRuntimeVersion"))
         .find(|runtime| is_affected(runtime))
-        .map(str::to_owned)
+        .map(|runtime| Untrusted::from_node(runtime).to_string())
 }
 
 /// containerd mended it in 1.6.22 and 1.7.3. One whose version cannot be read may be older.

@@ -118,7 +118,7 @@ impl K3s {
         run(self
             .machine
             .command("sh")
-            .args(["-c", &format!("{CTR} images import --snapshotter native -")])
+            .args(["-c", &format!("{CTR} images import --no-unpack -")])
             .stdin(content));
         let id = format!("sampan-test-k3s-{}", std::process::id());
         self.machine.shell(&format!(

@@ -223,7 +223,7 @@ impl NodeLoop {
             && let Ok(version) = call_runtime(self.runtime.version(VersionRequest::default())).await
         {
             progress.runtime_version =
-                format!("{}://{}", version.runtime_name, version.runtime_version);
+                status::runtime_version(&version.runtime_name, &version.runtime_version);
         }
     }
 

@@ -434,6 +434,11 @@ pub fn event_reasons(before: Option<&NodeStatus>, after: &NodeStatus) -> Vec<&'s
         .collect()
 }
 
+/// The Node's `containerRuntimeVersion`. containerd's own builds put a `v` before their version, which upstream drops.
+pub fn runtime_version(name: &str, version: &str) -> String {
+    format!("{name}://{}", version.strip_prefix('v').unwrap_or(version))
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -464,6 +469,16 @@ mod tests {
                 ..Disk::default()
             },
             ..Health::default()
+        }
+    }
+
+    #[test]
+    fn a_runtimes_version_begins_with_its_number() {
+        for version in ["v1.7.24", "1.7.24"] {
+            assert_eq!(
+                runtime_version("containerd", version),
+                "containerd://1.7.24"
+            );
         }
     }
 

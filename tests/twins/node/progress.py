@@ -14,6 +14,8 @@ class Progress:
     # The containers that have a process, as POD/CONTAINER.
     running: set[str]
     is_disk_full: bool
+    # Whether the Node lists a volume of the scenario's driver as in use or attached.
+    is_volume_listed: bool
 
     def is_settled(self) -> bool:
         version = read_json(self.home.manifest).get("metadata", {}).get("labels", {}).get("version")
@@ -29,7 +31,7 @@ class Progress:
     def awaits_unstaging(self) -> bool:
         report = self.home.driver_report()
         is_published = any(volume == "claim" for volume, _ in report.get("published", {}).values())
-        return bool(report.get("staged")) and not is_published and not self.outage()
+        return (bool(report.get("staged")) or self.is_volume_listed) and not is_published and not self.outage()
 
     def is_pod_settled(self, pod: Json) -> bool:
         """Whether every container runs, has ended for good, or is refused or held up."""

@@ -72,7 +72,7 @@ impl ContainerStatusBuilder<'_, '_> {
         let runtime = self.observed.runtime;
         let name = self.container.name.as_str();
         let mut runs = runtime.runs(name);
-        let mut row = match runs.next() {
+        let mut row = match runs.next().filter(|run| !self.precedes_final_run(run)) {
             None => self.without_run(),
             Some(newest) => self.with_run(newest, runs.next()),
         };
@@ -86,6 +86,15 @@ impl ContainerStatusBuilder<'_, '_> {
         self.hide_exit_before_restart(&mut row);
         self.set_readiness(&mut row);
         row
+    }
+
+    /// Whether the Pod has finished with another run than this one, which has been removed since.
+    fn precedes_final_run(&self, run: &ContainerRun) -> bool {
+        let phase = self.observed.previous.phase.as_deref();
+        let end = self.before.and_then(|row| terminated(row.state.as_ref()));
+        let final_id = end.and_then(|end| end.container_id.as_ref());
+        phase.is_some_and(pod::is_terminal_phase)
+            && final_id.is_some_and(|id| *id != container_id(self.observed, run))
     }
 
     /// Shows a run that was killed for a restart as the last state, if its exit would otherwise count as final.

@@ -291,3 +291,24 @@ fn an_init_container_counts_its_run_in_a_new_sandbox() {
         assert_eq!(["i", "side", "late", "a"].map(count), [1, 2, 0, 0]);
     }
 }
+
+#[test]
+fn a_finished_pod_keeps_its_result_while_its_runs_are_removed() {
+    let mut world = one("OnFailure")
+        .with_sandbox()
+        .run("a", Exited, 1)
+        .run("a", Exited, 0);
+    world.runtime.sandboxes[0].ready = false;
+    world.stopping_since = Some(at(99));
+    let finished = status(&world);
+    assert_eq!(finished["phase"], "Succeeded");
+
+    for id in ["a-1", "a-0"] {
+        world.previous = world.plan().status;
+        world.pod.status = Some(world.previous.clone());
+        world.runtime.instances.retain(|run| run.id != id);
+        let now = status(&world);
+        assert_eq!(now["phase"], "Succeeded");
+        assert_eq!(now["containerStatuses"], finished["containerStatuses"]);
+    }
+}

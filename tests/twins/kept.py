@@ -91,13 +91,15 @@ Conditional = dict[str, tuple[str, Callable[[Situation], set[str]]]]
 
 DELIBERATE_IN_PLACES: Conditional = {
     "The mount point of a nested volume is made only when its container starts":
-        (r"directory=\S+/(below|in\d+) ", situations.processes_beside_waiting_container),
+        (r"directory=\S+/(below|in\d+) ", situations.processes_beside_idle_container),
     "An evicted Pod is Failed, and keeps the states and logs of its containers":
         (r"(phase|reason|Initialized|Ready|ContainersReady|state|lastState|restartCount)=|kubectl\?",
          situations.evicted_pods),
     "A stopped Pod that waits for its driver keeps its status and logs, where upstream may fall back to Pending":
         (r"(phase|Initialized|Ready|ContainersReady|state|lastState|restartCount|ready)=|kubectl\?",
          situations.pods_awaiting_driver),
+    "A deleted Pod stays while its driver is still mounting, and on upstream only once that call has timed out":
+        (r"", situations.pods_deleted_in_delayed_mount),
     "Disk pressure also removes the previous run of a container that stays":
         (r"kubectl\?previous=", situations.logs_after_disk_pressure),
     "Images from archives outlast disk pressure, so the Node still lists some":

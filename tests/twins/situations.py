@@ -75,9 +75,10 @@ def jobs_completed_by_deletion(situation: Situation) -> set[str]:
     return (complete & awaiting_failure) - with_completions if situation.has_deleted("Namespace") else set()
 
 
-def processes_beside_waiting_container(situation: Situation) -> set[str]:
-    waiting = r"Container/([^/]+)/\w+: state=waiting (CreateContainerConfigError|PodInitializing|ErrImagePull)"
-    pods = find(situation.theirs & situation.ours, waiting)
+def processes_beside_idle_container(situation: Situation) -> set[str]:
+    """One that has not started yet, or that has completed and does not start again after a boot."""
+    states = "waiting (CreateContainerConfigError|PodInitializing|ErrImagePull)|terminated Completed"
+    pods = find(situation.theirs & situation.ours, rf"Container/([^/]+)/\w+: state=({states})")
     return {process for pod in pods for process in find(situation.theirs, rf"(Process/{pod}/\w+): ")}
 
 
@@ -99,6 +100,15 @@ def pods_awaiting_driver(situation: Situation) -> set[str]:
         return set()
     terminating = find(situation.theirs & situation.ours, r"Pod/(\w+): terminating=True")
     return subjects_of(situation, terminating - find(situation.theirs | situation.ours, r"Process/(\w+)/"))
+
+
+def pods_deleted_in_delayed_mount(situation: Situation) -> set[str]:
+    """The subjects of one that is gone on upstream, and terminates on Sampan while its volume is being mounted."""
+    last = next((step for step in reversed(situation.steps) if step.kind == "Driver"), None)
+    if not last or last.verb != "delay" or last.arguments["operation"] not in ("Stage", "Publish"):
+        return set()
+    terminating = find(situation.ours, r"Pod/(second): terminating=True")
+    return subjects_of(situation, terminating - find(situation.theirs, r"Pod/(\w+): "))
 
 
 def logs_after_disk_pressure(situation: Situation) -> set[str]:

@@ -25,9 +25,10 @@ def generate(seed: int) -> Scenario:
     steps += [history.delete("second") if "second" in history.pods else history.draw_event()]
     if storage.claim_options is None or not regroups_at_boot(steps):
         steps += [Step("power-cut"), history.draw_event()]
-    # A node evicts one Pod at a time, so few scenarios take part.
-    if rng.random() < 0.12:
-        steps += under_disk_pressure(history)
+        # The machine's disk fills after its power cut, which no scenario that waits for it could avoid.
+        # A node evicts one Pod at a time, so few scenarios take part.
+        if rng.random() < 0.12:
+            steps += under_disk_pressure(history)
 
     deletions = [history.delete(name) for name in list(history.pods)]
     return (*steps, *map(at_once, deletions[:-1]), *deletions[-1:])

@@ -8,6 +8,8 @@ from node.systems import NodeMachine
 
 # Each system has values of its own for these.
 OWN_VALUES = ("kubeletVersion", "kubeProxyVersion", "systemUUID", "machineID", "bootID")
+# Sampan sets them when a CSI driver registers, and a driver belongs to one scenario of a batch.
+DRIVER_ANNOTATIONS = {"csi.volume.kubernetes.io/nodeid", "volumes.kubernetes.io/controller-managed-attach-detach"}
 
 
 @dataclass(frozen=True)
@@ -25,7 +27,7 @@ class NodeObjects:
     def machine_facts(self, machine: NodeMachine) -> Iterator[str]:
         metadata, status = self.node["metadata"], self.node["status"]
         yield from (f"Node: label={key} {value}" for key, value in metadata["labels"].items())
-        yield from (f"Node: annotation={key}" for key in metadata.get("annotations", {}))
+        yield from (f"Node: annotation={key}" for key in metadata.get("annotations", {}).keys() - DRIVER_ANNOTATIONS)
         yield from (f"Node: taint={taint['key']}:{taint['effect']}" for taint in self.node["spec"].get("taints", []))
         yield from (f"Node: {one['type']}={one['status']} {one['reason']}" for one in status["conditions"])
         yield from (f"Node: address={one['type']} {one['address']}" for one in status["addresses"])
@@ -46,7 +48,9 @@ class NodeObjects:
         yield from (f"Node: volumeInUse={name}" for name in status.get("volumesInUse", []) if driver in name)
         yield from (f"Node: volumeAttached={one['name']}" for one in status.get("volumesAttached", [])
                     if driver in one["name"])
-        yield from (f"CSINode: driver={one['name']} {one['nodeID']}"
-                    for one in self.csi_node.get("spec", {}).get("drivers") or [] if one["name"] == driver)
+        for one in self.csi_node.get("spec", {}).get("drivers") or []:
+            if one["name"] == driver:
+                yield f"CSINode: driver={driver} {one['nodeID']}"
+                yield from (f"Node: annotation={key}" for key in DRIVER_ANNOTATIONS & self.node["metadata"]["annotations"].keys())
         yield from (f"VolumeAttachment: attached={one['status']['attached']}"
                     for one in self.attachments if one["spec"]["attacher"] == driver)

@@ -1,7 +1,7 @@
 """Backups and restores beside one run of restic on the same directories, and an update with its snapshot."""
 import itertools
 
-from machines import WEB, sh, until
+from machines import PAUSE, WEB, sh, until
 from node import Area, Node
 from slow_link import delayed_port
 from stopwatch import Stopwatch
@@ -66,7 +66,7 @@ def measure_update(node: Node, stopwatch: Stopwatch) -> None:
     """Each `up` changes to the other of two images, and so takes a snapshot first."""
     other = node.machine.work / "pause.tar"
     sh(f"{node.sampan(f'image import {other}')} 2>&1")
-    images = itertools.cycle([WEB, "sampan.test/pause:1"])
+    images = itertools.cycle([WEB, PAUSE])
 
     def update() -> None:
         service = {"image": next(images), "pull_policy": "never", "restart": "always", "stop_grace_period": "0s",

@@ -60,7 +60,7 @@ def measure_overviews(node: Node, stopwatch: Stopwatch, size: str) -> None:
         stopwatch.time(f"{title}, {size}", command, with_client=True)
         stopwatch.time(f"{title}, {size}", KUBECTL, side=KUBECTL, with_client=True)
 
-    # The page refreshes itself at this interval, so nothing is answered from a shorter cache.
+    # The page waits 4 s between two refreshes.
     title = f"a refresh of the dashboard, {size}"
     stopwatch.time(title, f"curl --fail --silent --cookie ~/cookies '{DASHBOARD}'", with_client=True, prepare="sleep 4")
     stopwatch.time(title, KUBECTL, side=KUBECTL, with_client=True)

@@ -45,13 +45,9 @@ def run_side(twin: Twin, side: type[Machine], scenarios: list[Scenario], slownes
             machine.install()
             machine.power_on()
             traces = twin.perform(machine, scenarios, slowness)
-            cpu_seconds = machine.counters()[1] + time.process_time()
+            results.send((traces, machine.counters()[1] + time.process_time()))
         finally:
             machine.discard()
-
-    # This waits until the other side has finished too.
-    signal.alarm(0)
-    results.send((traces, cpu_seconds))
 
 
 def run_both(twin: Twin, scenarios: list[Scenario], slowness: float, copies: int) -> list[tuple[list[Trace], Trace]]:

@@ -103,12 +103,15 @@ impl<'a> Owner<'a> {
         }
     }
 
-    /// The output of each of [`OWN_APPS`], without what changes by itself: evidence, sizes, times and IDs.
+    /// The output of each of [`OWN_APPS`], without what changes by itself: progress, evidence, sizes, times and IDs.
     pub fn own_apps(&self) -> Vec<String> {
         let steady = |line: &&str| {
-            let text = self.says(line);
-            let lines = text
+            let done = output(&mut self.command(line));
+            let [out, errors] =
+                [&done.stdout, &done.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+            let lines = out
                 .lines()
+                .chain(errors.lines().filter(|line| !is_progress(line)))
                 .filter(|line| !line.trim_start().starts_with("severity:"));
             let is_steady = |word: &&str| {
                 let mut units = ["second", "minute", "hour"].iter();
@@ -165,6 +168,12 @@ impl<'a> Owner<'a> {
             }
         }
     }
+}
+
+/// A command prints the phase that a node's task is in whenever it looks, so it misses a short one now and then.
+fn is_progress(line: &str) -> bool {
+    let is_phase = line.ends_with(" on node a") || line.starts_with("waiting for ");
+    is_phase && !line.contains(MARK)
 }
 
 fn both_streams(done: &Output) -> String {

@@ -45,7 +45,10 @@ def run_side(twin: Twin, side: type[Machine], scenarios: list[Scenario], slownes
             machine.install()
             machine.power_on()
             traces = twin.perform(machine, scenarios, slowness)
+            # The result is read only once the other side has sent its own.
+            signal.alarm(0)
             results.send((traces, machine.counters()[1] + time.process_time()))
+            signal.alarm(BATCH_TIMEOUT_SECONDS)
         finally:
             machine.discard()
 

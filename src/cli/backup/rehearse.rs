@@ -144,7 +144,7 @@ async fn of_cluster(
     let client = client(settings)?;
     let mut repository = Repository::load(&client).await?;
     let typed = given(&repository.address, matches)?;
-    (repository.password, repository.key_id) = (typed.password, String::new());
+    repository.use_password(typed.password);
     if !typed.ca.is_empty() {
         repository.ca = typed.ca;
     }

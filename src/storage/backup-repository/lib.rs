@@ -16,6 +16,7 @@ pub mod lock;
 pub mod maintenance;
 pub mod offsite;
 pub mod project_files;
+pub mod quick_key;
 pub mod read;
 pub mod receipt;
 pub mod restic;
@@ -36,6 +37,8 @@ use sampan_message::command;
 use sampan_types::backup::NAME;
 use serde::{Deserialize, Serialize};
 
+use crate::quick_key::QuickKey;
+
 pub use sampan_volumes::SYSTEM_NAMESPACE as NAMESPACE;
 
 /// The Secret with the owner's password.
@@ -49,6 +52,9 @@ const S3_VARIABLES: [&str; 4] = [
 ];
 /// In the Secret, before the name of a variable. Each value has a key of its own, so `sampan inspect` redacts it.
 const VARIABLE_PREFIX: &str = "env.";
+/// In the Secret, if the repository has a [`QuickKey`].
+const QUICK_KEY_ID: &str = "quick-key-id";
+const QUICK_PASSWORD: &str = "quick-password";
 
 /// The API server has responded that the repository's Secret or policy does not exist.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +85,9 @@ pub struct Repository {
     pub password: String,
     /// Spares restic trying the password on the other keys.
     pub key_id: String,
+    /// restic tries it in place of the password, so change that only with [`Self::use_password`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quick_key: Option<QuickKey>,
     pub variables: BTreeMap<String, String>,
     /// PEM.
     pub ca: String,
@@ -169,6 +178,11 @@ impl Repository {
         Ok(repository)
     }
 
+    /// Forgets the other keys, so that only this password can open the repository.
+    pub fn use_password(&mut self, password: String) {
+        (self.password, self.key_id, self.quick_key) = (password, String::new(), None);
+    }
+
     pub fn directory(&self) -> Option<&Path> {
         Some(Path::new(&self.address)).filter(|path| path.is_absolute())
     }
@@ -195,7 +209,9 @@ impl Repository {
             .variables
             .iter()
             .filter(|(name, _)| !name.ends_with("_REGION"));
-        let secrets = variables.map(|(_, value)| value).chain([&self.password]);
+        let quick = self.quick_key.iter().map(|key| &key.password);
+        let passwords = quick.chain([&self.password]);
+        let secrets = variables.map(|(_, value)| value).chain(passwords);
         // Shorter ones would match ordinary words.
         let secrets = secrets.filter(|secret| secret.len() >= 6);
         let text = text.replace(&self.location(), &self.address);
@@ -210,11 +226,13 @@ impl Repository {
     }
 
     fn from_data(mut data: BTreeMap<String, String>) -> Self {
+        let quick_key = data.remove(QUICK_KEY_ID).zip(data.remove(QUICK_PASSWORD));
         let mut take = |key: &str| data.remove(key).unwrap_or_default();
         Self {
             address: take("repository"),
             password: take("password"),
             key_id: take("key-id"),
+            quick_key: quick_key.map(|(id, password)| QuickKey { id, password }),
             cluster: String::new(),
             ca: take("ca.crt"),
             skips_tls_verification: take("insecure-tls") == "true",
@@ -239,8 +257,12 @@ impl Repository {
             .variables
             .iter()
             .map(|(name, value)| (format!("{VARIABLE_PREFIX}{name}"), value.clone()));
+        let quick_key = self.quick_key.clone().into_iter();
         fields
             .into_iter()
+            .chain(
+                quick_key.flat_map(|key| [(QUICK_KEY_ID, key.id), (QUICK_PASSWORD, key.password)]),
+            )
             .map(|(key, value)| (key.to_owned(), value))
             .chain(variables)
             .collect()

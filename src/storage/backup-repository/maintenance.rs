@@ -150,7 +150,7 @@ pub(super) fn next_part(last: &str) -> u32 {
     last.parse().unwrap_or(0) % CHECK_PARTS + 1
 }
 
-/// Checks what a new machine would need: the owner's key, the repository's structure, and its data.
+/// Checks what a new machine would need: the owner's key and the nodes', the repository's structure, and its data.
 pub async fn check(client: &Client, restic: Restic, scope: CheckScope) -> anyhow::Result<()> {
     let config = Config::load(client).await?;
     let (part, damage) = (next_part(config.text(CHECKED_PART)), config.text(DAMAGE));
@@ -160,15 +160,17 @@ pub async fn check(client: &Client, restic: Restic, scope: CheckScope) -> anyhow
         command!("sampan backup check")
     );
 
-    let mut owner = restic.clone();
-    owner.repository.password = owner_password(client).await?;
-    owner.repository.key_id.clear();
+    let (mut owner, mut node) = (restic.clone(), restic.clone());
+    owner.repository.use_password(owner_password(client).await?);
+    node.repository.quick_key = None;
     let data = match scope {
         CheckScope::All => "--read-data".to_owned(),
         CheckScope::NextPart => format!("--read-data-subset={part}/{CHECK_PARTS}"),
     };
     let checked = blocking(move || {
-        owner.run(&["cat", "config", "--no-lock"])?;
+        for holder in [owner, node] {
+            holder.run(&["cat", "config", "--no-lock"])?;
+        }
         // restic checks with a new, empty cache.
         Ok(run_long(&restic, &["check", "--quiet", &data]))
     })

@@ -307,10 +307,14 @@ impl Restic {
             command.args(source.skips_tls_verification.then_some("--insecure-tls"));
             authorities = joint_authorities([repository, source]);
         }
+        let (password, key_id) = match &repository.quick_key {
+            Some(key) => (&key.password, &key.id),
+            None => (&repository.password, &repository.key_id),
+        };
         command.envs([
             ("RESTIC_REPOSITORY", repository.location().as_str()),
-            ("RESTIC_PASSWORD", &repository.password),
-            ("RESTIC_KEY_HINT", &repository.key_id),
+            ("RESTIC_PASSWORD", password),
+            ("RESTIC_KEY_HINT", key_id),
             ("RESTIC_PROGRESS_FPS", "2"),
         ]);
         match self.has_cache && self.reserve.check(&self.data_dir, 0).is_ok() {
@@ -353,6 +357,13 @@ impl Restic {
         let mut began = Instant::now();
         loop {
             let result = self.execute(call);
+            // The owner may swap two disks that have the same password, or go back to an older copy.
+            if matches!(result, Err(Error::WrongPassword(_))) && self.repository.quick_key.is_some()
+            {
+                let mut restic = self.clone();
+                restic.repository.quick_key = None;
+                return restic.call_once(call);
+            }
             if matches!(result, Err(Error::PacksTooLarge)) {
                 tracing::info!(
                     "the link to the backup repository drops; starting again with smaller packs"

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::config::{Config, DAMAGE, LAST_POLICY};
 use crate::images::cluster as images;
 use crate::restic::{Call, Error, Restic, memory_file};
-use crate::{NAMESPACE, PASSWORD_SECRET, Repository, sha256};
+use crate::{NAMESPACE, PASSWORD_SECRET, Repository, quick_key, sha256};
 
 /// A repository that can be read and written.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
@@ -28,6 +28,23 @@ pub struct PreparedRepository {
 /// It does not reveal the owner's, and a repeated setup finds its key again.
 pub(crate) fn node_password(owner_password: &str) -> String {
     sha256(&format!("sampan node key {owner_password} ."))
+}
+
+#[derive(serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ListedKey {
+    /// restic may shorten it.
+    pub(crate) id: String,
+    pub(crate) user_name: String,
+    /// Whether restic has opened the repository with it.
+    pub(crate) current: bool,
+}
+
+/// This takes a lock, which proves that the repository can be written.
+pub(crate) fn list_keys(restic: &Restic) -> Result<Vec<ListedKey>, Error> {
+    let keys = restic.run(&["key", "list", "--json"])?;
+    serde_json::from_str(&keys)
+        .map_err(|error| Error::Failed(format!("cannot understand its list of keys: {error}")))
 }
 
 /// `restic` has the owner's password. A missing repository is an error unless it `may_create` one. `created` is called as soon as data depends on that password.
@@ -68,10 +85,10 @@ pub fn prepare(
         Err(error) => return Err(error.into()),
     }
     let owner = restic.clone();
-    restic.repository.password = node_password(&owner.repository.password);
-    // This takes a lock, which proves that the repository can be written.
-    let list_keys = || restic.run(&["key", "list", "--json"]);
-    let keys = match list_keys() {
+    restic
+        .repository
+        .use_password(node_password(&owner.repository.password));
+    let keys = match list_keys(&restic) {
         Err(Error::WrongPassword(_)) => {
             let (_file, path) = memory_file(&restic.repository.password)?;
             owner.run(&[
@@ -81,16 +98,20 @@ pub fn prepare(
                 "--new-password-file",
                 &path,
             ])?;
-            list_keys()?
+            list_keys(&restic)?
         }
         keys => keys?,
     };
-    let keys: Vec<Value> = serde_json::from_str(&keys).unwrap_or_default();
-    let current = keys.iter().find(|key| key["current"] == true);
-    restic.repository.key_id = current
-        .and_then(|key| key["id"].as_str())
-        .unwrap_or_default()
-        .to_owned();
+    let current = keys.iter().find(|key| key.current);
+    restic.repository.key_id = current.map(|key| key.id.clone()).unwrap_or_default();
+    // Nodes do not use a copy.
+    if let Some(directory) = restic.repository.directory().filter(|_| source.is_none()) {
+        restic.repository.quick_key = quick_key::ensure(&restic, directory, &keys)
+            .inspect_err(|error| {
+                tracing::warn!(%error, "backups will be slower, because the repository gets no quick key");
+            })
+            .ok();
+    }
     Ok(PreparedRepository {
         repository: restic.repository,
         owner_password: owner.repository.password,

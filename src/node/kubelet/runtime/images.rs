@@ -3,7 +3,7 @@
 use super::Error;
 use sampan_cri::import::{self, Importer};
 use sampan_util::inotify::{FileWatch, FileWatcher, FileWriteStates};
-use sampan_util::{Shutdown, chain, task};
+use sampan_util::{Backoff, Shutdown, chain, task};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -28,6 +28,8 @@ const ENDINGS: [&str; 11] = [
 
 /// Without a close event, a file counts as complete after this long without changes.
 const SETTLED: Duration = Duration::from_secs(2);
+/// After a scan that the runtime could not serve. Each attempt may read gigabytes.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_mins(5));
 
 /// A directory of image archives and what was imported from it.
 #[derive(Debug)]
@@ -55,7 +57,7 @@ pub type Imported = Option<BTreeSet<String>>;
 struct ImportedArchive {
     size: u64,
     modified_nanos: i128,
-    /// Empty if the import failed: not retried until the file changes or the agent restarts.
+    /// Empty if the import failed for good: not retried until the file changes or the agent restarts.
     images: Vec<String>,
 }
 
@@ -116,7 +118,7 @@ impl ImageDirectory {
                 continue;
             }
             match archive.readiness(&name, names, now) {
-                Readiness::Whole => self.import_as(name, &archive).await,
+                Readiness::Whole => self.import_as(name, &archive).await?,
                 Readiness::After(time) => again = again.max(Some(time)),
                 Readiness::WhenClosed => {}
             }
@@ -124,8 +126,8 @@ impl ImageDirectory {
         Ok(again)
     }
 
-    async fn import_as(&mut self, name: String, archive: &Archive) {
-        let images = self.import(&name).await;
+    async fn import_as(&mut self, name: String, archive: &Archive) -> Result<(), Error> {
+        let images = self.import(&name).await?;
         let failed = images.is_empty();
         let seen = ImportedArchive {
             size: archive.size,
@@ -136,6 +138,7 @@ impl ImageDirectory {
         if !failed {
             self.write_record();
         }
+        Ok(())
     }
 
     /// Imports until shutdown whatever appears.
@@ -146,13 +149,17 @@ impl ImageDirectory {
             path: self.folder.clone(),
             source,
         })?;
-        let mut is_first = true;
+        let (mut is_first, mut failures) = (true, 0);
         loop {
             let again = match self.scan(&watch.names(), SystemTime::now()).await {
-                Ok(again) => again,
+                Ok(again) => {
+                    failures = 0;
+                    again
+                }
                 Err(error) => {
                     tracing::warn!(error = %chain(&error), "cannot import image archives now");
-                    None
+                    failures += 1;
+                    Some(RETRY.delay(failures - 1))
                 }
             };
             // Starting pods wait one more scan for freshly copied archives, but not for a copy that
@@ -168,7 +175,8 @@ impl ImageDirectory {
         }
     }
 
-    async fn import(&self, name: &str) -> Vec<String> {
+    /// Fails only if a later attempt may succeed. A bad archive has no images.
+    async fn import(&self, name: &str) -> Result<Vec<String>, Error> {
         let path = self.folder.join(name);
         match self.import_file(&path).await {
             Ok(images) => {
@@ -177,11 +185,12 @@ impl ImageDirectory {
                     images = images.join(", "),
                     "images imported"
                 );
-                images
+                Ok(images)
             }
+            Err(error) if is_runtime_unavailable(&error) => Err(error),
             Err(error) => {
                 tracing::warn!(archive = name, error = %chain(&error), "cannot import images");
-                Vec::new()
+                Ok(Vec::new())
             }
         }
     }
@@ -209,6 +218,16 @@ impl ImageDirectory {
             tracing::warn!(%error, "cannot record which archives were imported");
         }
     }
+}
+
+/// The runtime is down, or an interrupted import still writes the same blob.
+fn is_runtime_unavailable(error: &Error) -> bool {
+    let Error::Import(import::Error::Runtime(error)) = error else {
+        return false;
+    };
+    error
+        .code()
+        .is_none_or(|code| code == tonic::Code::Unavailable)
 }
 
 fn read_record(path: &Path) -> BTreeMap<String, ImportedArchive> {

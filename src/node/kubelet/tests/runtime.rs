@@ -363,8 +363,24 @@ async fn archives_are_imported_when_they_appear_and_only_once() {
     running.await.unwrap().unwrap();
     handle.ended().await;
 
+    // An archive that is first read while the runtime is down.
+    let late = ["example.com/late:1".to_owned()];
+    let archive = docker_archive(&busybox(&late[0]), &late[0]);
+    std::fs::write(node.settings.images_dir().join("0.tar"), archive).unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
     let shutdown = Shutdown::new();
+    let running = tokio::spawn(folder(&handle).run(shutdown.clone()));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(handle.importer().has_all(&late).await.is_err());
+
     let mut handle = node.start(&shutdown).await;
+    let mut attempts = 0;
+    while !handle.importer().has_all(&late).await.unwrap() {
+        attempts += 1;
+        assert!(attempts < 1800, "not imported once the runtime is back");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    running.abort();
     let mut again = folder(&handle);
     assert!(again.pinned().contains(image));
     again.import_new().await.unwrap();

@@ -395,7 +395,8 @@ async fn archives_are_imported_when_they_appear_and_only_once() {
         })
         .await
         .unwrap();
-    assert_eq!(status.image.unwrap().repo_tags, [image]);
+    // Both archives hold the same image.
+    assert_eq!(status.image.unwrap().repo_tags, [image, &late[0]]);
     shutdown.trigger();
     handle.ended().await;
 }

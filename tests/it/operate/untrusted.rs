@@ -122,9 +122,10 @@ fn sweep(server: &Sampan, ntfy: &Ntfy<'_>) {
                 );
             }
         }
-        let namesakes = owner.says("why photos");
-        if !namesakes.contains("photos is running") {
-            findings.add(Fault::OtherAppChanged, "why photos", &namesakes);
+        let namesakes = owner.says("why photos --timeout=60s");
+        let own = namesakes.rsplit("\nphotos, in namespace ").next().unwrap();
+        if !own.starts_with("photos:") || !own.contains("photos is running") {
+            findings.add(Fault::OtherAppChanged, "why photos", own);
         }
         let objects = scenes.iter().filter(|scene| scene.kind() != "Event");
         let objects = Vec::from_iter(objects.map(scenes::Scene::title));

@@ -75,8 +75,9 @@ pub const OWN_APPS: &[&str] = &[
     "app remove photos -n photos",
     "volume list -n photos",
     "compose ps",
-    "why photos -n photos",
-    "why wiki -n default",
+    // On a busy machine, the kubelet would miss the default timeout, and the verdict would say so.
+    "why photos -n photos --timeout=60s",
+    "why wiki -n default --timeout=60s",
 ];
 
 /// A name stands for its subcommands too.

@@ -11,7 +11,8 @@ from pathlib import Path
 from machines import NEWNET, Machine, checked, libc, prepare
 from scenario import Scenario, Trace
 
-BATCH_TIMEOUT_SECONDS = 3000
+# A batch of the node twin takes up to 70 minutes on two slow cores.
+BATCH_TIMEOUT_SECONDS = 7200
 
 
 def count_bare_pods(scenario: Scenario) -> int:

@@ -1,6 +1,8 @@
 //! Runs restic 0.14 or newer at low priority, with credentials in its environment. restic never outlives this process.
 
-use std::collections::{BTreeSet, VecDeque};
+mod transcript;
+
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -20,13 +22,12 @@ use sampan_message::{Untrusted, command};
 use sampan_util::file_system::share_disk;
 use serde_json::Value;
 
+use self::transcript::{Line, Transcript};
 use crate::control::{Control, NoSpace, Reserve};
 use crate::disk_watch::DiskWatch;
-use crate::listing::ListingGap;
 use crate::lock::{self, ClusterNodes, LockHolder, LockWatcher};
 use crate::read::{self, Output, ServerReader};
-use crate::slow_link::{self, PackFailures};
-use crate::{Repository, branch};
+use crate::{Repository, branch, slow_link};
 
 const INHERITED: [&str; 12] = [
     "PATH",
@@ -57,7 +58,6 @@ const LOCK_RETRY: Duration = Duration::from_secs(3);
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
 const ID_LENGTH: usize = 64;
-const MAX_MESSAGE_LINES: usize = 4;
 const MAX_MESSAGE_CHARS: usize = 600;
 /// The exit code of a backup that lacks files.
 const INCOMPLETE: i32 = 3;
@@ -165,31 +165,6 @@ pub struct Call<'a> {
     pub is_long: bool,
     /// restic is stopped once it has printed more.
     pub max_output_bytes: Option<usize>,
-}
-
-enum Line {
-    Output(String),
-    Error(String),
-    OutputEnded,
-}
-
-/// What restic has printed.
-#[derive(Default)]
-struct Transcript {
-    /// Its credentials are redacted too.
-    source: Option<Repository>,
-    output: String,
-    errors: VecDeque<String>,
-    is_open: bool,
-    failed_opens: u32,
-    is_disk_full: bool,
-    has_unreadable_file: bool,
-    /// The files for whose error restic 0.14 gives no cause.
-    unexplained_files: BTreeSet<String>,
-    damaged_files: BTreeSet<String>,
-    skipped_snapshots: BTreeSet<String>,
-    has_failed_listing: bool,
-    pack_failures: PackFailures,
 }
 
 impl Restic {
@@ -402,10 +377,7 @@ impl Restic {
         ));
 
         let (sender, lines) = mpsc::sync_channel(64);
-        let mut transcript = Transcript {
-            source: call.source.cloned(),
-            ..Transcript::default()
-        };
+        let mut transcript = Transcript::new(call.source.cloned());
         let output = child.stdout.take().map(|pipe| -> Box<dyn Read + Send> {
             match call.discards_output {
                 true => Box::new(Discarded(pipe)),
@@ -605,102 +577,6 @@ impl Restic {
     }
 }
 
-impl Transcript {
-    /// restic counts its errors only if it got to the end.
-    fn has_restored_the_rest(&self) -> bool {
-        !self.damaged_files.is_empty()
-            && !self.is_disk_full
-            && self
-                .errors
-                .iter()
-                .any(|line| line.starts_with("There were "))
-    }
-
-    /// Whether each file that a backup in `directory` has left out was deleted meanwhile.
-    fn lacks_only_vanished(&self, directory: Option<&Path>) -> bool {
-        let is_gone = |file: &String| {
-            let found = directory
-                .unwrap_or(Path::new(""))
-                .join(file)
-                .symlink_metadata();
-            // A name that is not UTF-8 has lost bytes in the JSON.
-            !file.contains(char::REPLACEMENT_CHARACTER)
-                && found.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
-        !self.has_unreadable_file && self.unexplained_files.iter().all(is_gone)
-    }
-
-    fn add(&mut self, line: Line, control: &Control) {
-        match line {
-            Line::Output(line) if line.contains(r#""message_type":"status""#) => {
-                let status: Value = serde_json::from_str(&line).unwrap_or_default();
-                control.advance(status["bytes_done"].as_u64().unwrap_or(0));
-                self.is_open = true;
-            }
-            Line::Output(line) => self.output.extend([line.as_str(), "\n"]),
-            Line::Error(line) => self.add_error(&line),
-            Line::OutputEnded => {}
-        }
-    }
-
-    fn add_error(&mut self, line: &str) {
-        let json: Value = serde_json::from_str(line).unwrap_or_default();
-        let text = match json["item"].as_str() {
-            Some(item) => {
-                // 0.14 prints the error number, later versions a message.
-                let error = json["error"].to_string();
-                if error == "{}" {
-                    self.unexplained_files.insert(item.to_owned());
-                } else if !error.contains("no such file") && json["error"]["Err"] != libc::ENOENT {
-                    self.has_unreadable_file = true;
-                }
-                format!(
-                    "{item}: {}",
-                    json["error"]["message"].as_str().unwrap_or(&error)
-                )
-            }
-            None => json["message"].as_str().unwrap_or(line).to_owned(),
-        };
-        self.failed_opens += u32::from(text.contains("<config/") && text.contains("retrying"));
-        self.pack_failures.add(&text, Instant::now());
-        self.is_disk_full |= text.contains("no space left on device");
-        if let Some(rest) = text.strip_prefix("ignoring error for ") {
-            self.damaged_files
-                .insert(rest.split(": ").next().unwrap_or(rest).to_owned());
-        }
-        match ListingGap::parse(&text) {
-            Some(ListingGap::Snapshot(id)) => _ = self.skipped_snapshots.insert(id),
-            Some(ListingGap::Unknown) => self.has_failed_listing = true,
-            None => {}
-        }
-        let is_noise = |line: &&str| {
-            line.is_empty()
-                || line.starts_with("Is there a repository")
-                || line.contains("`unlock` command")
-                || line.starts_with("storage ID")
-        };
-        // A stack trace would push the message out.
-        let is_trace = |line: &&str| {
-            line.starts_with(['\t', ' '])
-                || line.starts_with("github.com/")
-                || line.starts_with("main.")
-                || line.starts_with("runtime.")
-        };
-        for line in text
-            .lines()
-            .filter(|line| !is_noise(line) && !is_trace(line))
-        {
-            if self.errors.len() == MAX_MESSAGE_LINES {
-                self.errors.pop_front();
-            }
-            self.errors.push_back(
-                line.trim_start_matches("Fatal: ")
-                    .replace(char::is_control, ""),
-            );
-        }
-    }
-}
-
 /// `--cacert` replaces the system's CAs for both repositories of a copy, although one of them may need those.
 #[expect(
     clippy::disallowed_methods,
@@ -794,13 +670,8 @@ pub(crate) fn memory_file(content: &str) -> io::Result<(File, String)> {
 
 #[cfg(test)]
 mod tests {
+    use super::transcript::tests::transcript;
     use super::*;
-
-    fn transcript(errors: &str) -> Transcript {
-        let mut transcript = Transcript::default();
-        errors.lines().for_each(|line| transcript.add_error(line));
-        transcript
-    }
 
     #[test]
     fn failures_of_both_versions_are_recognized() {
@@ -874,32 +745,5 @@ mod tests {
         let errors = transcript("error: open /data/`sampan uninstall`: input/output error");
         let message = restic.failure(&errors).to_string();
         assert!(message.contains("/data/'sampan uninstall'"), "{message}");
-    }
-
-    #[test]
-    fn a_deleted_file_is_not_an_unreadable_one() {
-        for (error, is_unreadable) in [
-            (r#"{"Op":"lstat","Path":"x","Err":2}"#, false),
-            (r#"{"message":"lstat x: no such file or directory"}"#, false),
-            (r#"{"Op":"read","Path":"x","Err":5}"#, true),
-        ] {
-            let line = format!(r#"{{"message_type":"error","error":{error},"item":"x"}}"#);
-            assert_eq!(
-                transcript(&line).has_unreadable_file,
-                is_unreadable,
-                "{error}"
-            );
-        }
-    }
-
-    #[test]
-    fn an_error_without_a_cause_is_excused_only_if_its_file_is_gone() {
-        for (item, is_gone) in [("self", false), ("gone", true)] {
-            let line = format!(r#"{{"message_type":"error","error":{{}},"item":"{item}"}}"#);
-            assert_eq!(
-                transcript(&line).lacks_only_vanished(Some(Path::new("/proc"))),
-                is_gone
-            );
-        }
     }
 }

@@ -28,6 +28,11 @@ impl Error {
         }
     }
 
+    /// Whether the runtime is down or cannot serve the call now.
+    pub fn is_unavailable(&self) -> bool {
+        self.code().is_none_or(|code| code == Code::Unavailable)
+    }
+
     pub fn is_not_found(&self) -> bool {
         self.code() == Some(Code::NotFound)
     }

@@ -62,10 +62,7 @@ impl From<PullError> for PullResponse {
 
 /// Whether the registry or the runtime is down, as opposed to refusing.
 fn is_transient(error: &sampan_cri::Error) -> bool {
-    error
-        .code()
-        .is_none_or(|code| code == tonic::Code::Unavailable)
-        || is_outage(&error.to_string())
+    error.is_unavailable() || is_outage(&error.to_string())
 }
 
 impl RequestedPulls {

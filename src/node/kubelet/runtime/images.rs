@@ -222,12 +222,7 @@ impl ImageDirectory {
 
 /// The runtime is down, or an interrupted import still writes the same blob.
 fn is_runtime_unavailable(error: &Error) -> bool {
-    let Error::Import(import::Error::Runtime(error)) = error else {
-        return false;
-    };
-    error
-        .code()
-        .is_none_or(|code| code == tonic::Code::Unavailable)
+    matches!(error, Error::Import(import::Error::Runtime(error)) if error.is_unavailable())
 }
 
 fn read_record(path: &Path) -> BTreeMap<String, ImportedArchive> {

@@ -4,6 +4,7 @@
 //! connect through [`client`]. Authentication and authorization are left to higher layers.
 
 mod activity;
+mod burst;
 pub mod channels;
 pub mod client;
 mod coalesce;

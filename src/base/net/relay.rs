@@ -4,15 +4,15 @@ use std::io;
 use std::time::Duration;
 
 use tokio::io::{
-    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf,
-    copy_bidirectional_with_sizes, split,
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf, split,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::burst::BurstReader;
 use crate::spdy::{SERVER_PING, StreamCounter, is_ping};
 
-/// Large enough for a TLS record; two of these live as long as the stream.
+/// Large enough for a TLS record.
 const BUFFER: usize = 16 * 1024;
 /// How long a peer may take to close its side after the last byte.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,14 +27,25 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Copies in both directions until both sides have ended, or one has failed. A relay does not care how it ended, so
 /// there is no result.
-pub async fn relay<A, B>(mut left: A, mut right: B)
+pub async fn relay<A, B>(left: A, right: B)
 where
     A: AsyncRead + AsyncWrite + Unpin,
     B: AsyncRead + AsyncWrite + Unpin,
 {
-    if let Err(error) = copy_bidirectional_with_sizes(&mut left, &mut right, BUFFER, BUFFER).await {
+    let ((from_left, to_left), (from_right, to_right)) = (split(left), split(right));
+    if let Err(error) = tokio::try_join!(copy(from_left, to_right), copy(from_right, to_left)) {
         tracing::debug!(%error, "stream relay failed");
     }
+}
+
+/// Copies one direction, and passes its end on.
+async fn copy(from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+    let mut from = BurstReader::new(from);
+    while let Some(burst) = from.next().await? {
+        to.write_all(&burst).await?;
+        to.flush().await?;
+    }
+    to.shutdown().await
 }
 
 /// Relays between a SPDY client and server, until either disconnects.
@@ -171,13 +182,11 @@ where
     A: AsyncRead + AsyncWrite,
     B: AsyncRead + AsyncWrite,
 {
-    let mut buffer = vec![0; BUFFER];
-    loop {
-        match from.read(&mut buffer).await {
-            Ok(0) | Err(_) => return Ok(()),
-            Ok(count) => client.lock().await.send(&buffer[..count]).await?,
-        }
+    let mut from = BurstReader::new(from);
+    while let Ok(Some(burst)) = from.next().await {
+        client.lock().await.send(&burst).await?;
     }
+    Ok(())
 }
 
 /// Closes a connection gracefully, giving the peer `limit` to close its side. Input that is unread or arrives after the

@@ -11,6 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// The maximum frame size, which bounds memory use; runtimes send at most 32 KiB.
 const MAX_FRAME: usize = 1024 * 1024;
+/// Several of the runtime's frames, so that a large output costs few system calls.
+const READ_BYTES: usize = 128 * 1024;
 /// The maximum payload of a sent frame, so that other streams are not starved.
 const CHUNK: usize = 64 * 1024;
 
@@ -128,7 +130,7 @@ impl<T: AsyncRead + Unpin> Reader<T> {
     pub fn new(inner: T) -> Self {
         Self {
             inner,
-            input: BytesMut::with_capacity(8192),
+            input: BytesMut::new(),
         }
     }
 
@@ -142,6 +144,7 @@ impl<T: AsyncRead + Unpin> Reader<T> {
             if let Some(frame) = parse(&mut self.input)? {
                 return Ok(Some(frame));
             }
+            self.input.reserve(READ_BYTES);
             if self.inner.read_buf(&mut self.input).await? == 0 {
                 return Ok(None);
             }

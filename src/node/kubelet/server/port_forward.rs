@@ -5,9 +5,11 @@
 
 use sampan_net::relay;
 use std::io;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{
+    AsyncBufRead, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+};
 
-const BUFFER_BYTES: usize = 32 << 10;
+const BUFFER_BYTES: usize = 128 << 10;
 const MAX_REPORT_BYTES: u32 = 2048;
 const CONTROL_BIT: u8 = 0x80;
 
@@ -18,10 +20,11 @@ pub(super) async fn relay(
     sandbox_id: &str,
 ) {
     let (from_runtime, to_runtime) = tokio::io::split(runtime);
+    let from_runtime = BufReader::with_capacity(BUFFER_BYTES, from_runtime);
     let (sink, filtered) = tokio::io::duplex(BUFFER_BYTES);
     let filter = async {
         // Its end drops `sink`, which ends the relay once that has passed on the rest.
-        drop(drop_resets(BufReader::new(from_runtime), sink, sandbox_id).await);
+        drop(drop_resets(from_runtime, sink, sandbox_id).await);
         std::future::pending().await
     };
     tokio::select! {
@@ -31,7 +34,7 @@ pub(super) async fn relay(
 }
 
 async fn drop_resets(
-    mut from: impl AsyncRead + Unpin,
+    mut from: impl AsyncBufRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     sandbox_id: &str,
 ) -> io::Result<()> {
@@ -42,7 +45,7 @@ async fn drop_resets(
         let length = u32::from_be_bytes([0, high, middle, low]);
         if first & CONTROL_BIT != 0 || flags != 0 || length > MAX_REPORT_BYTES {
             to.write_all(&header).await?;
-            tokio::io::copy(&mut (&mut from).take(length.into()), &mut to).await?;
+            tokio::io::copy_buf(&mut (&mut from).take(length.into()), &mut to).await?;
             continue;
         }
 

@@ -20,6 +20,7 @@ use crate::facts::{Fact, Facts, Failure, LocalNode, Query};
 use crate::in_process::{Digests, InProcess, ServerRoutes};
 use crate::json::Json as _;
 use crate::kind::{Kind, Subject, SubjectError};
+use crate::parse;
 use crate::probe::{self, Prober};
 use crate::problems::ProblemList;
 use crate::reader::{Need, Pending, Reader};
@@ -38,6 +39,8 @@ const LIST_FACTOR: u32 = 5;
 const DETAIL_DIVISOR: u32 = 4;
 const QUORUM_POLL: Duration = Duration::from_millis(200);
 const MAX_OPEN_PORTS: usize = 10_000;
+/// A larger one is parsed on another thread, while the other requests go on.
+const LARGE_RESPONSE_BYTES: usize = 1 << 20;
 
 enum Backend {
     Https(HttpsTransport),
@@ -346,9 +349,12 @@ impl Source {
             timeout(limit, transport.get_path(path)).await
         };
         match response.map_err(|_| Failure::Timeout(limit))? {
-            Ok(body) if query.is_json() => serde_json::from_slice(&body).map_err(|error| {
-                Failure::Unreachable(format!("the response is not JSON: {error}"))
-            }),
+            Ok(body) if query.is_json() && body.len() > LARGE_RESPONSE_BYTES => {
+                let query = query.clone();
+                let parsed = task::spawn_blocking(move || parse::response(&query, &body)).await;
+                parsed.map_err(|error| Failure::Unreachable(error.to_string()))?
+            }
+            Ok(body) if query.is_json() => parse::response(query, &body),
             Ok(body) => Ok(String::from_utf8_lossy(&body).into()),
             Err(error) => Err(error.into()),
         }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use sampan_client::{Client, Error, List, ListParams};
-use sampan_types::keys;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
@@ -17,6 +16,7 @@ use crate::facts::{Fact, Failure, Query};
 use crate::gather::without_blocking_others;
 use crate::json::Json as _;
 use crate::kind::Kind;
+use crate::parse;
 use crate::problems::{ProblemList, Severity};
 use crate::relay::Relay;
 use crate::report::Overview;
@@ -90,7 +90,7 @@ impl InProcess {
         };
         let json_bytes = list.items.iter().map(|item| item.len() as u64).sum();
         require_memory(json_bytes, sampan_host::memory::headroom_bytes)?;
-        let items = list.items.iter().map(|item| decode(kind, item));
+        let items = list.items.iter().map(|item| parse::object(kind, item));
         let mut items = without_blocking_others(items.len(), || {
             items.collect::<Result<Vec<Value>, Failure>>()
         })?;
@@ -200,7 +200,10 @@ fn digest(query: &Query, response: &Result<Response, Failure>) -> u64 {
         Err(failure) => failure.to_string().hash(&mut hasher),
         Ok(Response::Objects(Kind::Lease, list)) => {
             let now = jiff::Timestamp::now().as_second();
-            let leases = list.items.iter().flat_map(|one| decode(Kind::Lease, one));
+            let leases = list
+                .items
+                .iter()
+                .flat_map(|one| parse::object(Kind::Lease, one));
             for lease in leases {
                 let is_stale = crate::rules::node::stale_since(&lease, now).is_some();
                 is_stale.hash(&mut hasher);
@@ -217,20 +220,6 @@ fn digest(query: &Query, response: &Result<Response, Failure>) -> u64 {
         Ok(Response::Parsed(text)) => text.as_str().hash(&mut hasher),
     }
     hasher.finish()
-}
-
-/// Drops `managedFields`, which is half of an object's memory. That of a Lease has the server's time of its renewal.
-/// That of a Flux object says whether it is still an undo that has suspended it.
-fn decode(kind: Kind, bytes: &[u8]) -> Fact {
-    let mut object: Value = serde_json::from_slice(bytes)
-        .map_err(|error| Failure::Unreachable(format!("the response is not JSON: {error}")))?;
-    if kind != Kind::Lease
-        && object.annotation(keys::SUSPENDED_BY_UNDO).is_none()
-        && let Some(Value::Object(metadata)) = object.get_mut("metadata")
-    {
-        metadata.remove("managedFields");
-    }
-    Ok(object)
 }
 
 impl From<Error> for Failure {

@@ -15,6 +15,7 @@ mod in_process;
 mod index;
 mod json;
 pub mod kind;
+mod parse;
 pub mod periodic;
 mod probe;
 pub mod problems;

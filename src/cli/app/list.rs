@@ -115,11 +115,17 @@ pub(super) async fn rows<'a>(
         }
     }
 
-    let pod_metrics = pod_metrics(&transport, namespace).await;
-    let source = Source::over(transport, "", None, DIAGNOSIS_TIMEOUT);
-    let problems = source.overview(namespace).await.list;
-    let updates = sampan_updates::waiting(&admin.cluster.client).await;
-    let volumes = match admin.cluster.volumes().await {
+    let source = Source::over(transport.clone(), "", None, DIAGNOSIS_TIMEOUT);
+    let (pod_metrics, overview, updates, volumes, pods, services) = tokio::join!(
+        pod_metrics(&transport, namespace),
+        source.overview(namespace),
+        sampan_updates::waiting(&admin.cluster.client),
+        admin.cluster.volumes(),
+        list("Pod"),
+        list("Service"),
+    );
+    let problems = overview.list;
+    let volumes = match volumes {
         Err(ClusterError::Api(error)) if is_forbidden(&error) => None,
         volumes => Some(volumes?),
     };
@@ -134,8 +140,8 @@ pub(super) async fn rows<'a>(
         states: problems.is_complete.then_some(problems.apps),
         are_volumes_unknown: volumes.is_none(),
         volumes: volumes.unwrap_or_default(),
-        pods: Index::new(list("Pod").await?, workload_of),
-        services: list("Service").await?,
+        pods: Index::new(pods?, workload_of),
+        services: services?,
         routes,
         pod_metrics: Index::by_name(pod_metrics.unwrap_or_default()),
     };

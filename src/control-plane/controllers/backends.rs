@@ -154,6 +154,11 @@ pub(crate) fn selected(service: &Service, pods: &Lister<Pod>) -> Vec<Arc<Pod>> {
     selector.map_or_else(Vec::new, |labels| pods.with_labels(namespace, labels))
 }
 
+/// The Services that select the pod. `services` is indexed by [`selector_terms`].
+pub(crate) fn selecting(pod: &Pod, services: &Index<Service>) -> Vec<ObjectKey> {
+    services.within(&terms(&pod.metadata, pod.metadata.labels.as_ref()))
+}
+
 /// The Services that select or selected the pod, if the change can affect their endpoints.
 /// `services` is indexed by [`selector_terms`].
 pub(crate) fn services_of(change: &Change<Pod>, services: &Index<Service>) -> Vec<ObjectKey> {
@@ -164,7 +169,7 @@ pub(crate) fn services_of(change: &Change<Pod>, services: &Index<Service>) -> Ve
         } if !matters(old, new) => Vec::new(),
         _ => change
             .states()
-            .flat_map(|pod| services.within(&terms(&pod.metadata, pod.metadata.labels.as_ref())))
+            .flat_map(|pod| selecting(pod, services))
             .collect(),
     }
 }

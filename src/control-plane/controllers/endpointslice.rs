@@ -54,11 +54,11 @@ impl Controller<Settings> for EndpointSliceController {
     type Observed = Observed;
 
     fn new(watches: &mut Watches<'_>, _: &Settings) -> Self {
-        let selectors = Index::new(watches.reads(), backends::selector_terms);
+        let dependents = NodeDependents::new(watches.reads(), watches.reads());
+        let selectors = dependents.selectors.clone();
         let services = watches.primary::<Service>();
         let pods = watches.mapped::<Pod>(move |change| backends::services_of(change, &selectors));
-        let known = services.clone();
-        let nodes = watches.mapped::<Node>(move |change| services_of_node(change, &known));
+        let nodes = watches.mapped::<Node>(move |change| dependents.of(change));
         let slices = watches.mapped::<EndpointSlice>(|change| {
             change
                 .states()
@@ -144,29 +144,48 @@ fn service_of(slice: &EndpointSlice) -> Option<ObjectKey> {
     Some(ObjectKey::new(namespace, labels.get(SERVICE_NAME)?.clone()))
 }
 
-/// Adding or deleting a node, or changing its zone, can affect every Service; its weight affects only those with
-/// topology-aware routing.
-fn services_of_node(change: &Change<Node>, services: &Lister<Service>) -> Vec<ObjectKey> {
-    let (moved, reweighed) = match change {
-        Change::Applied {
-            old: Some(old),
-            new,
-        } => (
-            zone_of(old) != zone_of(new),
-            zones::weight(old) != zones::weight(new),
-        ),
-        _ => (true, true),
-    };
-    if !moved && !reweighed {
-        return Vec::new();
+/// Finds the Services whose slices depend on a node.
+struct NodeDependents {
+    pods: Lister<Pod>,
+    selectors: Index<Service>,
+    /// Those with topology-aware routing, all under the empty term.
+    topology_aware: Index<Service>,
+}
+
+impl NodeDependents {
+    fn new(services: Lister<Service>, pods: Lister<Pod>) -> Self {
+        Self {
+            pods,
+            selectors: Index::new(services.clone(), backends::selector_terms),
+            topology_aware: Index::new(services, |service| {
+                Vec::from_iter(zones::is_wanted(service).then(ObjectKey::default))
+            }),
+        }
     }
-    services
-        .list(None)
-        .iter()
-        .filter(|service| backends::selecting_spec(service).is_some())
-        .filter(|service| moved || zones::is_wanted(service))
-        .map(|service| ObjectKey::of(&service.metadata))
-        .collect()
+
+    /// A node's existence and zone affect the endpoints of its pods. Those and its weight affect topology-aware routing.
+    fn of(&self, change: &Change<Node>) -> Vec<ObjectKey> {
+        let (moved, reweighed) = match change {
+            Change::Applied {
+                old: Some(old),
+                new,
+            } => (
+                zone_of(old) != zone_of(new),
+                zones::weight(old) != zones::weight(new),
+            ),
+            _ => (true, true),
+        };
+        let mut services = Vec::new();
+        if moved || reweighed {
+            services.extend(self.topology_aware.keys(&[ObjectKey::default()]));
+        }
+        if moved {
+            for pod in self.pods.on_node(owner::name(&change.object().metadata)) {
+                services.extend(backends::selecting(&pod, &self.selectors));
+            }
+        }
+        services
+    }
 }
 
 /// Plans the slices of one address family.

@@ -1,9 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
+use sampan_client::testing::FakeServer;
 use sampan_types::keys::CUT_OFF_PODS;
 
 use super::*;
-use crate::fixtures::{at, make_ready, object, pod};
+use crate::fixtures::{at, context, make_ready, object, pod};
 
 fn service() -> Service {
     object(json!({
@@ -185,4 +186,50 @@ fn an_empty_zone_label_is_no_zone() {
     let node = |zone: &str| object::<Node>(json!({"metadata": {"labels": {ZONE: zone}}}));
     assert_eq!(zone_of(&node("attic")), Some("attic"));
     assert_eq!(zone_of(&node("")), None);
+}
+
+#[tokio::test]
+async fn a_node_concerns_the_services_of_its_pods_and_those_with_topology_aware_routing() {
+    let server = FakeServer::new();
+    for (name, node, mode) in [
+        ("here", "n1", ""),
+        ("far", "n2", ""),
+        ("aware", "n2", "Auto"),
+    ] {
+        let labels = json!({"app": name});
+        let annotations = json!({"service.kubernetes.io/topology-mode": mode});
+        let metadata =
+            json!({"namespace": "ns", "name": name, "labels": labels, "annotations": annotations});
+        let service: Service = object(json!({"metadata": metadata, "spec": {"selector": labels}}));
+        let spec = json!({"nodeName": node, "containers": []});
+        let pod: Pod = object(json!({"metadata": metadata, "spec": spec}));
+        server.client().create(&service).await.unwrap();
+        server.client().create(&pod).await.unwrap();
+    }
+    let informers = &context(&server).informers;
+    let (services, pods) = (informers.lister::<Service>(), informers.lister::<Pod>());
+    tokio::join!(services.synced(), pods.synced());
+    let dependents = NodeDependents::new(services, pods);
+
+    let node = |zone: &str, cpu: &str| {
+        let ready = json!({"type": "Ready", "status": "True"});
+        Arc::new(object::<Node>(json!({
+            "metadata": {"name": "n1", "labels": {ZONE: zone}},
+            "status": {"allocatable": {"cpu": cpu}, "conditions": [ready]},
+        })))
+    };
+    let applied = |old| Change::Applied {
+        old,
+        new: node("a", "1"),
+    };
+    for (change, expected) in [
+        (applied(None), &["aware", "here"][..]),
+        (Change::Deleted(node("a", "1")), &["aware", "here"]),
+        (applied(Some(node("b", "1"))), &["aware", "here"]),
+        (applied(Some(node("a", "2"))), &["aware"]),
+        (applied(Some(node("a", "1"))), &[]),
+    ] {
+        let names = dependents.of(&change).into_iter().map(|key| key.name);
+        assert_eq!(Vec::from_iter(names), expected);
+    }
 }

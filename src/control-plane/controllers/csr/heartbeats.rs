@@ -63,7 +63,11 @@ impl LeaseHeartbeats {
 
     fn note(&self, node: &str, renewed: Option<Timestamp>, now: Timestamp) {
         let mut table = self.0.lock();
-        table.retain(|_, known| now < known.beat.at + RETENTION);
+        let is_current = |known: &LeaseRecord| now < known.beat.at + RETENTION;
+        // Not for each renewal, which would take quadratic time in a large cluster.
+        if !table.get(node).is_some_and(is_current) {
+            table.retain(|_, known| is_current(known));
+        }
         let before = table.get(node);
         if before.is_some_and(|known| known.renewed == renewed) {
             return;

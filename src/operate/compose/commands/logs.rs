@@ -1,23 +1,19 @@
 //! `sampan compose logs`.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod backlog;
+
+use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::BodyExt as _;
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
-use sampan_api::Reason;
-use sampan_api::json::Json as _;
-use sampan_client::Error;
-use sampan_kubelet::retained::LOG_PATH;
 use sampan_types::app::workload_of;
-use sampan_types::release::{self, Release};
 use sampan_volumes_backup_commands::AppContents;
 
-use super::error::{CommandError, Result};
+use super::error::{Cause, CommandError, Result};
 use super::{ContainerRow, ContainerState, Session, ps};
 use crate::model::Project;
 
@@ -74,6 +70,31 @@ impl LogCursor {
             tail: options.tail,
             ..Self::default()
         }
+    }
+
+    /// The parameters of a request for the log from here on.
+    fn query(&self, options: &LogOptions) -> String {
+        let mut query = "&timestamps=true".to_owned();
+        let since = self.last.or(options.since);
+        query.extend(since.map(|time| format!("&sinceTime={time:.0}")));
+        let tail = self.tail.filter(|_| self.last.is_none());
+        query.extend(tail.map(|lines| format!("&tailLines={lines}")));
+        query
+    }
+
+    fn print(&mut self, bytes: &[u8], options: &LogOptions) -> Result<()> {
+        let output = self.format(bytes, options.timestamps);
+        io::stdout()
+            .write_all(&output)
+            .map_err(CommandError::Output)
+    }
+
+    /// Ends the last line, if the log has not.
+    fn finish(&mut self, options: &LogOptions) -> Result<()> {
+        if self.partial_line.is_empty() {
+            return Ok(());
+        }
+        self.print(b"\n", options)
     }
 
     /// Turns the next bytes of the stream, whose lines begin with their time, into output.
@@ -191,84 +212,10 @@ impl Session {
         selection: Selection<'_>,
         options: &LogOptions,
     ) -> Result<()> {
-        let mut result = Ok(());
-        let mut stopped = BTreeSet::new();
-        for row in rows {
-            let has_run = !row.id.is_empty();
-            let mut printed = Ok(());
-            if has_run || stopped.insert(&row.container) {
-                printed = self.print_earlier_runs(row, rows, options).await;
-            }
-            if has_run && !options.follow {
-                let mut cursor = LogCursor::new(row, rows, options);
-                printed = self.print_log(row, &mut cursor, options).await.and(printed);
-            }
-            match printed {
-                Ok(()) => {}
-                Err(CommandError::Output(error)) => return unless_closed(error),
-                Err(error) => {
-                    self.warn(&error.to_string());
-                    result = Err(CommandError::IncompleteLogs);
-                }
-            }
-        }
-        if options.follow {
-            return self.follow_logs(rows, selection, options).await;
-        }
-        result
-    }
-
-    /// Prints what a Compose container logged before its latest run, or all of it if it has none now.
-    async fn print_earlier_runs(
-        &self,
-        row: &ContainerRow,
-        all: &[ContainerRow],
-        options: &LogOptions,
-    ) -> Result<()> {
-        if !row.is_of_project {
-            return Ok(());
-        }
-        let mut nodes = vec![row.node.clone()];
-        if row.node.is_empty() {
-            let ready = self.list("Node").await?.into_iter();
-            let ready = ready.filter(|node| node.holds("Ready").is_some());
-            nodes = ready.map(|node| node.name().to_owned()).collect();
-        }
-        for node in nodes {
-            if self.lacks_retained_logs(&node).await {
-                continue;
-            }
-            let path = format!(
-                "/api/v1/nodes/{node}/proxy{LOG_PATH}/{}/{}/{}?stopped={}",
-                self.namespace,
-                row.name,
-                row.container,
-                row.id.is_empty()
-            );
-            let mut cursor = LogCursor::new(row, all, options);
-            let printed = self.print_path(path, row, &mut cursor, options).await;
-            let refusal = match &printed {
-                Err(CommandError::Log { cause, .. }) => cause.downcast_ref::<Error>(),
-                _ => None,
-            };
-            match refusal {
-                Some(Error::Api(status)) if status.is(Reason::Forbidden) => self.warn(&format!(
-                    "the log of {} may lack its earlier runs: {status}",
-                    row.service
-                )),
-                _ => printed?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the node is gone, or too old to keep a container's earlier runs. If it cannot be read, the request has
-    /// to tell.
-    async fn lacks_retained_logs(&self, name: &str) -> bool {
-        match self.admin.cluster.client.get::<Node>(None, name).await {
-            // Expires in 0.10: every node then has such logs.
-            Ok(node) => release::require(&node, Release::new(0, 9)).is_err(),
-            Err(error) => error.is_not_found(),
+        match self.print_backlog(rows, options).await {
+            Err(CommandError::Output(error)) => unless_closed(error),
+            _ if options.follow => self.follow_logs(rows, selection, options).await,
+            result => result,
         }
     }
 
@@ -345,56 +292,43 @@ impl Session {
         cursor: &mut LogCursor,
         options: &LogOptions,
     ) -> Result<()> {
-        let path = format!(
-            "/api/v1/namespaces/{}/pods/{}/log?container={}&follow={}",
-            self.namespace, row.name, row.container, options.follow
-        );
-        self.print_path(path, row, cursor, options).await
+        let path = self.log_path(row, options) + &cursor.query(options);
+        self.print_stream(&path, row, cursor, options).await
     }
 
-    /// Prints a log from the cursor on. `path` has a query.
-    async fn print_path(
+    /// The log of a container's latest run.
+    fn log_path(&self, row: &ContainerRow, options: &LogOptions) -> String {
+        format!(
+            "/api/v1/namespaces/{}/pods/{}/log?container={}&follow={}",
+            self.namespace, row.name, row.container, options.follow
+        )
+    }
+
+    /// Prints a log of any size. `path` ends with the cursor's query.
+    async fn print_stream(
         &self,
-        mut path: String,
+        path: &str,
         row: &ContainerRow,
         cursor: &mut LogCursor,
         options: &LogOptions,
     ) -> Result<()> {
-        path.push_str("&timestamps=true");
-        path.extend(
-            cursor
-                .last
-                .or(options.since)
-                .map(|time| format!("&sinceTime={time:.0}")),
-        );
-        path.extend(
-            cursor
-                .tail
-                .filter(|_| cursor.last.is_none())
-                .map(|lines| format!("&tailLines={lines}")),
-        );
         cursor.repeats_until = cursor.last;
         cursor.partial_line.clear();
 
-        let failure = |cause| CommandError::Log {
-            service: row.service.clone(),
-            cause,
-        };
-        let print = |bytes: Vec<u8>| io::stdout().write_all(&bytes).map_err(CommandError::Output);
-        let mut body = self
-            .access
-            .transport
-            .stream_path(&path)
-            .await
-            .map_err(|error| failure(error.into()))?;
+        let body = self.access.transport.stream_path(path).await;
+        let mut body = body.map_err(|error| unreadable(row, error))?;
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(failure)?;
-            print(cursor.format(&frame.into_data().unwrap_or_default(), options.timestamps))?;
+            let frame = frame.map_err(|error| unreadable(row, error))?;
+            cursor.print(&frame.into_data().unwrap_or_default(), options)?;
         }
-        if !cursor.partial_line.is_empty() {
-            print(cursor.format(b"\n", options.timestamps))?;
-        }
-        Ok(())
+        cursor.finish(options)
+    }
+}
+
+fn unreadable(row: &ContainerRow, cause: impl Into<Cause>) -> CommandError {
+    CommandError::Log {
+        service: row.service.clone(),
+        cause: cause.into(),
     }
 }
 

@@ -56,6 +56,7 @@ fn a_service_keeps_its_files_and_its_log_until_docker_would_remove_them() {
     assert_eq!(wait_for_starts(&machine, 4), ids);
     assert_eq!(run(&machine, ROWS).trim(), "4");
 
+    a_long_log_is_whole_and_in_its_place(&machine);
     up_recreates_only_what_changed(&machine);
     down_leaves_only_the_databases_log(&machine);
     a_log_follows_its_database_and_meets_no_other(&machine);
@@ -127,6 +128,20 @@ fn a_stopped_service_has_its_log(machine: &PoweredMachine) {
     run(machine, "sampan compose start");
     assert_eq!(log(machine, "db"), "start 1, start 2, start 3");
     assert_eq!(log(machine, "--tail 2 db"), "start 2, start 3");
+}
+
+fn a_long_log_is_whole_and_in_its_place(machine: &PoweredMachine) {
+    run(
+        machine,
+        "sampan compose exec -T db sh -c 'seq 5000 >/proc/1/fd/1'",
+    );
+    let starts = "start 1, start 2, start 3, start 4";
+    let numbers = Vec::from_iter((1..=5000).map(|number| number.to_string())).join(", ");
+    let expected = format!("{starts}, {numbers}, {starts}, {starts}");
+    eventually("the logs are whole", || {
+        let text = log(machine, "");
+        (text == expected).then_some(()).ok_or(text)
+    });
 }
 
 fn up_recreates_only_what_changed(machine: &PoweredMachine) {

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use sampan_api::meta::{at, at_mut, items, items_mut, remove, set};
+use sampan_api::text::Projection::{self, All, Members};
 use sampan_api::{Options, ResourceDef, UserInfo, text};
 use sampan_client::node_transport::{COMPRESSED, NODE_VIEW};
 use sampan_client::node_trust::is_component_user;
@@ -14,6 +15,8 @@ use super::cache::Event;
 use crate::auth::revocation::node_of;
 
 type Paths = &'static [&'static [&'static str]];
+/// Gives the part of an object that a node uses, or `None` if the object cannot be parsed.
+type Reduction = fn(&[u8]) -> Option<Value>;
 
 pub(crate) const IDENTITY: Paths = &[
     &["kind"],
@@ -33,13 +36,16 @@ const OF_A_POD: Paths = &[
     &["status", "podIPs"],
 ];
 const OF_A_CONTAINER: Paths = &[&["name"], &["ports"], &["restartPolicy"]];
-const OF_ANOTHER_NODE: Paths = &[
-    &["kind"],
-    &["apiVersion"],
-    &["metadata"],
-    &["spec"],
-    &["status", "addresses"],
-];
+const OF_ANOTHER_NODE: Projection = Members(&[
+    ("kind", All),
+    ("apiVersion", All),
+    ("metadata", All),
+    ("spec", All),
+    (
+        "status",
+        Members(&[("addresses", All), ("conditions", OF_A_CONDITION)]),
+    ),
+]);
 /// The prefixes of the annotations in which a node and the servers exchange orders and reports, up to once a second.
 const OWN_ANNOTATIONS: [&str; 4] = [
     keys::UNREACHABLE_NODES,
@@ -47,7 +53,8 @@ const OWN_ANNOTATIONS: [&str; 4] = [
     keys::VOLUME_REPORT_PREFIX,
     keys::UPGRADE,
 ];
-const OF_A_CONDITION: Paths = &[&["type"], &["status"], &["lastTransitionTime"]];
+const OF_A_CONDITION: Projection =
+    Members(&[("type", All), ("status", All), ("lastTransitionTime", All)]);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum NodeView {
@@ -90,17 +97,14 @@ impl NodeView {
     }
 
     pub(crate) fn reduce(&self, object: &Bytes) -> Bytes {
-        let reduce: fn(Value) -> Value = match self {
+        let reduce: Reduction = match self {
             Self::Nodes { own } if name_of(object) != Some(own.as_bytes()) => another_node,
-            Self::Leases => |lease| copy(&lease, IDENTITY, json!({})),
+            Self::Leases => |lease| Some(copy(&All.parse(lease)?, IDENTITY, json!({}))),
             Self::Nodes { .. } | Self::Peers { .. } | Self::Whole => {
                 return without_managed_fields(object).unwrap_or_else(|| object.clone());
             }
         };
-        match serde_json::from_slice(object) {
-            Ok(whole) => reduce(whole).to_string().into(),
-            Err(_) => object.clone(),
-        }
+        reduce(object).map_or_else(|| object.clone(), |reduced| reduced.to_string().into())
     }
 
     /// For an object that is created, or that the watch sees before and after an update.
@@ -115,7 +119,7 @@ impl NodeView {
             return Delivery::Object;
         };
         let differs = |reduce| differs(reduce, &old.bytes(), &new.bytes());
-        let reduce: fn(Value) -> Value = match self {
+        let reduce: Reduction = match self {
             Self::Nodes { own } if name_of(&new.bytes()) == Some(own.as_bytes()) => {
                 return if differs(without_heartbeats) {
                     Delivery::Object
@@ -124,7 +128,7 @@ impl NodeView {
                 };
             }
             Self::Nodes { .. } => another_node,
-            Self::Peers { .. } => peer,
+            Self::Peers { .. } => |pod| All.parse(pod).map(peer),
             Self::Leases | Self::Whole => return Delivery::Object,
         };
         if *event.concerns_other_nodes.get_or_init(|| differs(reduce)) {
@@ -153,9 +157,9 @@ fn name_of(object: &[u8]) -> Option<&[u8]> {
 }
 
 /// What cannot be parsed counts as different.
-fn differs(reduce: fn(Value) -> Value, old: &[u8], new: &[u8]) -> bool {
+fn differs(reduce: Reduction, old: &[u8], new: &[u8]) -> bool {
     let comparable = |object| {
-        let mut reduced = reduce(serde_json::from_slice(object).ok()?);
+        let mut reduced = reduce(object)?;
         remove(&mut reduced, &["metadata", "resourceVersion"]);
         remove(&mut reduced, &["metadata", "managedFields"]);
         Some(reduced)
@@ -171,28 +175,23 @@ fn without_managed_fields(object: &[u8]) -> Option<Bytes> {
     Some(parts.concat().into())
 }
 
-fn without_heartbeats(mut node: Value) -> Value {
+fn without_heartbeats(node: &[u8]) -> Option<Value> {
+    let mut node = All.parse(node)?;
     for condition in items_mut(&mut node, &["status", "conditions"]) {
         remove(condition, &["lastHeartbeatTime"]);
     }
-    node
+    Some(node)
 }
 
-fn another_node(whole: Value) -> Value {
-    let mut node = copy(&whole, OF_ANOTHER_NODE, json!({}));
+/// Parses no more than it keeps, because each agent that starts lists all nodes.
+fn another_node(whole: &[u8]) -> Option<Value> {
+    let lean = without_managed_fields(whole);
+    let mut node = OF_ANOTHER_NODE.parse(lean.as_deref().unwrap_or(whole))?;
     remove(&mut node, &["metadata", "managedFields"]);
     if let Some(Value::Object(annotations)) = at_mut(&mut node, &["metadata", "annotations"]) {
         annotations.retain(|key, _| !OWN_ANNOTATIONS.iter().any(|own| key.starts_with(own)));
     }
-
-    let conditions = items(&whole, &["status", "conditions"]).iter();
-    let reduced = conditions.map(|condition| copy(condition, OF_A_CONDITION, json!({})));
-    set(
-        &mut node,
-        &["status", "conditions"],
-        reduced.collect::<Value>(),
-    );
-    node
+    Some(node)
 }
 
 /// A Pod as NetworkPolicies need it.

@@ -12,7 +12,10 @@ use serde_json::Value;
 use crate::discovery::ApiResource;
 use crate::index::Indexes;
 use crate::kind::Kind;
+use crate::memo::Memo;
 use crate::probe::Probe;
+use crate::rules::node::ComponentStates;
+use crate::rules::overview_objects::Examination;
 
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 const RECENT_LOG: &str = "sinceSeconds=120&tailLines=20";
@@ -314,6 +317,10 @@ pub struct Facts {
     pub asked: Option<String>,
     pub responses: BTreeMap<Query, Fact>,
     pub(crate) indexes: Indexes,
+    /// By the address of the object.
+    pub(crate) examinations: Memo<usize, Examination>,
+    /// By the address of a node's metrics.
+    pub(crate) component_states: Memo<usize, ComponentStates>,
     pub(crate) ingress_hosts: HostIndex,
     pub(crate) ingress_route_hosts: HostIndex,
 }

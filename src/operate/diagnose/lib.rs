@@ -15,6 +15,7 @@ mod in_process;
 mod index;
 mod json;
 pub mod kind;
+mod memo;
 mod parse;
 pub mod periodic;
 mod probe;

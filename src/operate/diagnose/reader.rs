@@ -39,6 +39,14 @@ pub(crate) enum Need {
 /// The queries that rules have read and that have no response yet.
 pub(crate) type Pending = RefCell<BTreeMap<Query, Need>>;
 
+/// What a reader could not read, check or explain.
+#[derive(Debug, Clone)]
+pub(crate) struct Omissions {
+    gaps: BTreeMap<Query, (Need, Failure)>,
+    unchecked: BTreeSet<Text>,
+    doubts: BTreeSet<Text>,
+}
+
 pub(crate) struct Reader<'a> {
     pub(crate) facts: &'a Facts,
     pending: &'a Pending,
@@ -104,6 +112,15 @@ impl<'a> Reader<'a> {
         Self::new(self.facts, self.pending, &self.namespace)
     }
 
+    /// A reader for an object in this namespace, which starts with the layers and gaps of this one.
+    pub(crate) fn continued(&self, pending: &'a Pending, namespace: &str) -> Self {
+        Self {
+            steps: self.steps.clone(),
+            gaps: self.gaps.clone(),
+            ..Self::new(self.facts, pending, namespace)
+        }
+    }
+
     /// Whether one more log of a container without symptoms may be read. An overview reads none.
     pub(crate) fn take_log(&self) -> bool {
         self.subject.is_some() && self.logs.replace(self.logs.get().saturating_add(1)) < MAX_LOGS
@@ -147,12 +164,15 @@ impl<'a> Reader<'a> {
 
     /// For rules to which a failure means something. It counts as a gap only if they call [`Self::record_gap`].
     pub(crate) fn fact(&self, query: &Query, need: Need) -> Result<&'a Fact, MissingFact> {
-        self.facts.responses.get(query).ok_or_else(|| {
-            let mut pending = self.pending.borrow_mut();
-            let entry = pending.entry(query.clone()).or_insert(need);
-            *entry = need.max(*entry);
-            MissingFact
-        })
+        let fact = self.facts.responses.get(query);
+        fact.ok_or_else(|| self.wait_for(query.clone(), need))
+    }
+
+    pub(crate) fn wait_for(&self, query: Query, need: Need) -> MissingFact {
+        let mut pending = self.pending.borrow_mut();
+        let entry = pending.entry(query).or_insert(need);
+        *entry = need.max(*entry);
+        MissingFact
     }
 
     /// Whether any rule waits for a fact.
@@ -201,16 +221,21 @@ impl<'a> Reader<'a> {
         all.map(|what| what.show()).collect()
     }
 
-    /// An overview is only as complete as the diagnoses in it, which report their own required facts.
-    pub(crate) fn inherit_gaps(&self, other: &Self) {
-        for (query, (_, failure)) in &*other.gaps.borrow() {
-            self.record_gap(query.clone(), Need::Detail, failure);
+    pub(crate) fn omissions(&self) -> Omissions {
+        Omissions {
+            gaps: self.gaps.borrow().clone(),
+            unchecked: self.unchecked.borrow().clone(),
+            doubts: self.doubts.borrow().clone(),
         }
-        let unchecked = other.unchecked.borrow().clone();
-        self.unchecked.borrow_mut().extend(unchecked);
-        self.doubts
-            .borrow_mut()
-            .extend(other.doubts.borrow().clone());
+    }
+
+    /// An overview is only as complete as the diagnoses in it, which report their own required facts.
+    pub(crate) fn inherit(&self, omissions: Omissions) {
+        for (query, (_, failure)) in omissions.gaps {
+            self.record_gap(query, Need::Detail, &failure);
+        }
+        self.unchecked.borrow_mut().extend(omissions.unchecked);
+        self.doubts.borrow_mut().extend(omissions.doubts);
     }
 
     pub(crate) fn read(&self, query: Query, need: Need) -> Result<&'a Value, MissingFact> {

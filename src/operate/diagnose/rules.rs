@@ -35,6 +35,7 @@ mod mounts;
 mod namespace;
 pub(crate) mod node;
 mod outlook;
+pub(crate) mod overview_objects;
 mod pod;
 mod policy;
 mod rbac;
@@ -234,13 +235,7 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
                 diagnoses.push(Diagnosis::new(None, finding, Vec::new()));
             }
         }
-        for (kind, object) in objects_in(&reader, namespace) {
-            let own = Reader::new(facts, pending, object.namespace());
-            own.apply(cluster::SERVING, &Value::Null);
-            let finding = examine(&own, kind, object);
-            reader.inherit_gaps(&own);
-            diagnoses.push(conclude(own, Subject::of(kind, object), finding));
-        }
+        diagnoses.extend(overview_objects::diagnose_all(&reader, namespace));
     }
     let unchecked = reader.omitted();
     let remarks = diagnoses.iter().filter(|one| one.finding.is_remark).count();

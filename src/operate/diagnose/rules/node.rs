@@ -1,5 +1,7 @@
 //! The node: its kubelet, its runtime, its other components and its disk.
 
+use std::sync::Arc;
+
 use sampan_api::Quantity;
 use sampan_api::link::{self, Link};
 use sampan_api::site::{self, Location, Relation};
@@ -307,14 +309,33 @@ pub(super) fn metrics<'a>(reader: &Reader<'a>, node: &str) -> Result<&'a str, Mi
     Ok(text.as_str().unwrap_or_default())
 }
 
+/// A node's components, and whether each is up.
+pub(crate) type ComponentStates = Arc<[(String, bool)]>;
+
+/// The rules of every Pod and Service ask, so the metrics are searched only once.
+pub(super) fn component_states(
+    reader: &Reader<'_>,
+    node: &str,
+) -> Result<ComponentStates, MissingFact> {
+    let metrics = metrics(reader, node)?;
+    let (known, address) = (&reader.facts.component_states, metrics.as_ptr().addr());
+    Ok(known.get(&address).unwrap_or_else(|| {
+        let states = components::states(metrics).map(|(name, is_up)| (name.to_owned(), is_up));
+        let states = ComponentStates::from_iter(states);
+        known.insert(address, Arc::clone(&states));
+        states
+    }))
+}
+
 pub(super) fn component_down(
     reader: &Reader<'_>,
     node: &Value,
     matters: impl Fn(&str) -> bool,
 ) -> Outcome {
     let name = node.name();
-    let mut down = components::states(metrics(reader, name)?)
-        .filter_map(|(name, is_up)| (!is_up).then_some(name));
+    let states = component_states(reader, name)?;
+    let down = states.iter().filter(|(_, is_up)| !is_up);
+    let mut down = down.map(|(name, _)| name.as_str());
     Ok(down.find(|one| matters(one)).map(|component| {
         let title = match component {
             "containerd" => "The container runtime (containerd)".to_owned(),

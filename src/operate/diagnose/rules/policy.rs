@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use sampan_message::command;
 use sampan_network::policy::{DROPS_METRIC, Destination, Direction, Isolation, LabelMap, Party};
-use sampan_reasons::components;
 use serde::Deserialize as _;
 use serde_json::Value;
 
@@ -44,8 +43,8 @@ fn isolation(
     let isolation = Isolation::of(&all, labels(pod), direction);
     // Another network plugin enforces them by itself.
     let is_disabled = || {
-        let metrics = node::metrics(reader, pod.text("spec.nodeName")).unwrap_or_default();
-        let runs = |name: &str| components::states(metrics).any(|one| one.0 == name);
+        let states = node::component_states(reader, pod.text("spec.nodeName")).unwrap_or_default();
+        let runs = |name: &str| states.iter().any(|one| one.0 == name);
         runs("network") && !runs("network-policy")
     };
     if isolation.is_isolated() && pod.has("spec.nodeName") && is_disabled() {

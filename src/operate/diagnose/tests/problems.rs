@@ -40,7 +40,15 @@ impl World {
             }
             Ok(value)
         };
-        let evaluate = |facts: &Facts, pending: &_| (false, rules::overview(facts, pending, ""));
+        let evaluate = |facts: &Facts, pending: &Pending| {
+            let overview = rules::overview(facts, pending, "");
+            // A copy of the facts has none of the results of earlier evaluations.
+            let afresh = rules::overview(&facts.clone(), pending, "");
+            if pending.borrow().is_empty() {
+                assert_eq!(overview.to_json(), afresh.to_json());
+            }
+            (false, overview)
+        };
         gather::gather(facts, DETAIL_TIMEOUT, fetch, evaluate).await
     }
 

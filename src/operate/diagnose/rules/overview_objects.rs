@@ -1,0 +1,57 @@
+//! Diagnoses each object of an overview. One whose rules have had all their facts is not diagnosed again.
+
+use serde_json::Value;
+
+use super::{cluster, conclude, examine, objects_in};
+use crate::facts::Query;
+use crate::json::Json as _;
+use crate::kind::{Kind, Subject};
+use crate::reader::{Need, Omissions, Pending, Reader};
+use crate::report::Diagnosis;
+
+/// The rules of nearly every object read these lists. Requested first, each replaces a request for every namespace.
+const SHARED_LISTS: [Kind; 3] = [Kind::Pod, Kind::ReplicaSet, Kind::EndpointSlice];
+
+/// An object's diagnosis, and what it leaves out.
+pub(crate) type Examination = (Diagnosis, Omissions);
+
+/// What the diagnoses leave out becomes the reader's.
+pub(super) fn diagnose_all(reader: &Reader<'_>, namespace: &str) -> Vec<Diagnosis> {
+    let mut has_shared_lists = true;
+    for kind in SHARED_LISTS.into_iter().filter(|_| namespace.is_empty()) {
+        let list = reader.fact(&Query::List(kind, String::new()), Need::Detail);
+        has_shared_lists &= list.is_ok();
+    }
+
+    let serving_pending = Pending::default();
+    let serving = Reader::new(reader.facts, &serving_pending, namespace);
+    serving.apply(cluster::SERVING, &Value::Null);
+
+    let mut diagnoses = Vec::new();
+    for (kind, object) in objects_in(reader, namespace) {
+        // The kubelets are asked while the lists arrive.
+        if !has_shared_lists && kind != Kind::Node {
+            continue;
+        }
+        // A response never moves, so its address identifies an object.
+        let address = std::ptr::from_ref(object).addr();
+        let examinations = &reader.facts.examinations;
+        let (diagnosis, omissions) = examinations.get(&address).unwrap_or_else(|| {
+            let pending = serving_pending.clone();
+            let own = serving.continued(&pending, object.namespace());
+            let finding = examine(&own, kind, object);
+            let omissions = own.omissions();
+            let examination = (conclude(own, Subject::of(kind, object), finding), omissions);
+            if pending.borrow().is_empty() {
+                examinations.insert(address, examination.clone());
+            }
+            for (query, need) in pending.into_inner() {
+                reader.wait_for(query, need);
+            }
+            examination
+        });
+        reader.inherit(omissions);
+        diagnoses.push(diagnosis);
+    }
+    diagnoses
+}

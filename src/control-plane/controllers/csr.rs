@@ -11,6 +11,7 @@ mod heartbeats;
 mod name;
 mod rights;
 mod sign;
+mod unissued;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -34,6 +35,7 @@ use sampan_client::{Change, Error, Lister, ObjectKey, json};
 use sampan_pki::{Authority, CertificateRequest};
 use serde_json::{Value, json};
 
+use self::unissued::UnissuedRequests;
 use crate::Settings;
 
 /// The CAs that sign CSRs.
@@ -117,9 +119,13 @@ impl Controller<Settings> for CertificateController {
     type Observed = Observed;
 
     fn new(watches: &mut Watches<'_>, settings: &Settings) -> Self {
-        let requests = watches.primary::<CertificateSigningRequest>();
-        let known = requests.clone();
-        let nodes = watches.mapped(move |change: &Change<Node>| waiting_for(&known, change));
+        let unissued = UnissuedRequests::default();
+        let known = unissued.clone();
+        let requests = watches.mapped(move |change: &Change<CertificateSigningRequest>| {
+            known.see(change);
+            vec![ObjectKey::of(&change.object().metadata)]
+        });
+        let nodes = watches.mapped(move |change: &Change<Node>| waiting_for(&unissued, change));
         let beats = heartbeats::LeaseHeartbeats::default();
         let (seen, clock) = (beats.clone(), settings.clock.clone());
         watches.mapped::<Lease>(move |change| {
@@ -270,10 +276,7 @@ impl Observed {
 }
 
 /// The pending serving requests of a Node that changed.
-fn waiting_for(
-    requests: &Lister<CertificateSigningRequest>,
-    change: &Change<Node>,
-) -> Vec<ObjectKey> {
+fn waiting_for(unissued: &UnissuedRequests, change: &Change<Node>) -> Vec<ObjectKey> {
     let name = change.object().metadata.name.as_deref();
     let ips = |node: &Node| approve::node_ips(node).collect::<Vec<_>>();
     if let Change::Applied {
@@ -284,13 +287,7 @@ fn waiting_for(
     {
         return Vec::new();
     }
-    let all = requests.list(None);
-    let waiting = all
-        .iter()
-        .filter(|request| !is_issued(request) && approve::node_name(request) == name);
-    waiting
-        .map(|request| ObjectKey::of(&request.metadata))
-        .collect()
+    unissued.of(name.unwrap_or_default())
 }
 
 /// Hint for a well-formed request whose key type or signature cannot be verified here.

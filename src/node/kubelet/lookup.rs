@@ -57,6 +57,11 @@ pub trait Lookup: Send + Sync + 'static {
     /// All pods of this node with their newest status.
     fn pods(&self) -> Vec<Arc<Pod>>;
 
+    /// The same pods, whose status may be outdated. None is copied.
+    fn pods_as_received(&self) -> Vec<Arc<Pod>> {
+        self.pods()
+    }
+
     fn claims(&self) -> MountedClaims {
         MountedClaims::new()
     }

@@ -198,6 +198,11 @@ impl Lookup for PodViews {
         self.read().values().map(PodView::pod_with_status).collect()
     }
 
+    fn pods_as_received(&self) -> Vec<Arc<Pod>> {
+        let views = self.read();
+        views.values().map(|view| Arc::clone(&view.pod)).collect()
+    }
+
     fn sandbox(
         &self,
         namespace: &str,

@@ -168,7 +168,7 @@ fn streamed(receiver: mpsc::Receiver<io::Result<Bytes>>) -> Response<Body> {
 }
 
 fn check_container(state: &ServerState, target: &RequestTarget) -> Result<(), HttpError> {
-    let pods = state.lookup.pods();
+    let pods = state.lookup.pods_as_received();
     let pod = pods
         .iter()
         .find(|known| pod::namespace(known) == target.namespace && pod::name(known) == target.pod);

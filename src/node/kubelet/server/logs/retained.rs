@@ -32,7 +32,7 @@ pub(in crate::server) async fn serve(
     query: &Query,
 ) -> HandlerResult {
     let options = LogOptions::parse(query, Timestamp::now())?;
-    let (store, pods) = (Store::new(&state.data_dir), state.lookup.pods());
+    let (store, pods) = (Store::new(&state.data_dir), state.lookup.pods_as_received());
     let (target, is_stopped, tail) = (target.clone(), query.is_true("stopped"), options.tail_lines);
     let found = task::spawn_blocking(move || {
         let mut parts = Vec::new();

@@ -229,7 +229,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             "" => remote::visible_namespace(&admin.cluster.client).await?,
             given => given,
         };
-        let apps = admin.cluster.apps(namespace).await?;
+        let (apps, workloads) = admin.cluster.apps_with_workloads(namespace).await?;
         style::load_titles(&admin).await;
         let mut invocation = Invocation {
             matches,
@@ -238,7 +238,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             project: None,
         };
         if action == Action::List {
-            let rows = list::rows(&admin, transport, namespace, &apps).await?;
+            let rows = list::rows(&admin, transport, namespace, &apps, workloads).await?;
             let lines = match text(OUTPUT) {
                 "wide" => list::wide_table(&rows),
                 _ => list::table(&rows),
@@ -246,6 +246,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<()> {
             invocation.show(&rows.iter().map(list::Row::json).collect(), lines);
             return Ok(());
         }
+        drop(workloads);
 
         let app = match AppContents::find(apps, text(NAME)) {
             Err(LookupError::Unknown(name)) if !text(NAMESPACE).is_empty() => {

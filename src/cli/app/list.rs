@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use sampan_api::json::{Json as _, has_labels};
-use sampan_api::{GroupVersionResource, Quantity, Target};
-use sampan_client::{HttpsTransport, ListParams};
+use sampan_api::{GroupVersionResource, Options, Quantity, Target, Verb};
+use sampan_client::{Body, HttpsTransport, ListParams, Request, Transport as _};
 use sampan_dashboard::links;
 use sampan_diagnose::apps::{App as WorkloadState, AppState};
 use sampan_diagnose::{Kind, Source};
@@ -96,13 +96,15 @@ pub(super) struct Row<'a> {
     are_backups_unknown: bool,
 }
 
-/// An empty namespace stands for all.
+/// An empty namespace stands for all. `workloads` includes the Pods.
 pub(super) async fn rows<'a>(
     admin: &Admin,
     transport: HttpsTransport,
     namespace: &str,
     apps: &'a [AppContents],
+    mut workloads: Vec<Value>,
 ) -> anyhow::Result<Vec<Row<'a>>> {
+    workloads.retain(|object| object["kind"] == "Pod");
     let all = ListParams::default();
     let list = |kind| list_kind(&admin.cluster.client, kind, namespace, &all);
     let mut routes = Vec::new();
@@ -116,12 +118,11 @@ pub(super) async fn rows<'a>(
     }
 
     let source = Source::over(transport.clone(), "", None, DIAGNOSIS_TIMEOUT);
-    let (pod_metrics, overview, updates, volumes, pods, services) = tokio::join!(
+    let (pod_metrics, overview, updates, volumes, services) = tokio::join!(
         pod_metrics(&transport, namespace),
         source.overview(namespace),
         sampan_updates::waiting(&admin.cluster.client),
         admin.cluster.volumes(),
-        list("Pod"),
         list("Service"),
     );
     let problems = overview.list;
@@ -140,7 +141,7 @@ pub(super) async fn rows<'a>(
         states: problems.is_complete.then_some(problems.apps),
         are_volumes_unknown: volumes.is_none(),
         volumes: volumes.unwrap_or_default(),
-        pods: Index::new(pods?, workload_of),
+        pods: Index::new(workloads, workload_of),
         services: services?,
         routes,
         pod_metrics: Index::by_name(pod_metrics.unwrap_or_default()),
@@ -163,9 +164,18 @@ async fn pod_metrics(transport: &HttpsTransport, namespace: &str) -> Option<Vec<
         name: None,
         subresource: None,
     };
-    let client = sampan_client::Client::new(std::sync::Arc::new(transport.clone()));
-    let all = ListParams::default();
-    let list = tokio::time::timeout(5 * DIAGNOSIS_TIMEOUT, client.list_raw(&target, &all));
+    // Only the memory is shown, so a current rate of CPU use is not worth a second's wait.
+    let options = Options {
+        other: vec![("no_wait".to_owned(), "true".to_owned())],
+        ..Options::default()
+    };
+    let request = Request {
+        verb: Verb::List,
+        target,
+        options,
+        body: Body::None,
+    };
+    let list = tokio::time::timeout(5 * DIAGNOSIS_TIMEOUT, transport.list(request));
     let items = list.await.ok()?.ok()?.items;
     items
         .iter()
@@ -280,7 +290,9 @@ fn cell(names: impl Iterator<Item = String>) -> String {
 fn state(contents: &AppContents, all: &[WorkloadState]) -> String {
     let own = all.iter().filter(|workload| {
         let subject = &workload.subject;
+        let mut names = contents.workloads.iter();
         subject.namespace == contents.app.namespace
+            && names.any(|name| name.ends_with(&subject.name))
             && contents
                 .workloads
                 .contains(&format!("{}/{}", subject.kind, subject.name))

@@ -163,6 +163,8 @@ fn streams_reach_each_node(cluster: &RoutedCluster) {
         let pod = format!("web-{node}");
         cluster.prints(&format!("logs {pod}"), &pod);
         cluster.prints(&format!("exec {pod} -- hostname"), &pod);
+        let at_once = "get --raw /apis/metrics.k8s.io/v1beta1/pods?no_wait=true";
+        cluster.prints(at_once, &pod);
         cluster.prints(&format!("top pod {pod}"), &pod);
         cluster.prints(&format!("top node {node} --no-headers"), "Mi");
         let summary = format!("get --raw /api/v1/nodes/{node}/proxy/stats/summary");

@@ -24,7 +24,7 @@ use crate::registry::hooks::Virtual;
 use crate::registry::server::ApiServer;
 use crate::request::{ApiRequest, Pipeline as _, Reply};
 use crate::streams::Relay;
-use scraper::{NodeScraper, Rates, Usage};
+use scraper::{FirstRate, NodeScraper, Rates, Usage};
 
 const GROUP: &str = "metrics.k8s.io";
 
@@ -78,7 +78,12 @@ impl Virtual for ResourceMetrics {
                 true => object.spec.node_name.as_str(),
                 false => object.metadata.name.as_str(),
             }));
-            let rates = looks.of_all(&nodes).await;
+            // `no_wait` is not upstream's.
+            let first_rate = match plain.call.options.other("no_wait") {
+                Some("true") => FirstRate::SinceStart,
+                _ => FirstRate::AfterWindow,
+            };
+            let rates = looks.of_all(&nodes, first_rate).await;
             let api_version = plain.call.version.api_version();
             let mut found = objects.iter().zip(&nodes).filter_map(|(object, node)| {
                 let of_kind = if is_of_pods { of_pod } else { of_node };

@@ -209,6 +209,14 @@ impl Cluster {
 
     /// The apps of a namespace, or of all if that is empty.
     pub async fn apps(&self, namespace: &str) -> Result<Vec<AppContents>, ClusterError> {
+        Ok(self.apps_with_workloads(namespace).await?.0)
+    }
+
+    /// Like [`Self::apps`], with all workloads and Pods.
+    pub async fn apps_with_workloads(
+        &self,
+        namespace: &str,
+    ) -> Result<(Vec<AppContents>, Vec<Value>), ClusterError> {
         let all = ListParams::default();
         let claims = self
             .list_json("PersistentVolumeClaim", namespace, &all)
@@ -221,7 +229,7 @@ impl Cluster {
             named.into_iter().collect()
         };
         let workloads = self.workloads(namespace).await?;
-        Ok(apps::of(&workloads, &claims, &namespaces))
+        Ok((apps::of(&workloads, &claims, &namespaces), workloads))
     }
 
     /// What the owner calls the claims of all namespaces.

@@ -132,7 +132,9 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
         workload::is_top(object)
             && (!workload::has_ended(object) || workload::is_of_project(object))
     };
+    let mut members = BTreeMap::<App, Vec<&Value>>::new();
     for object in workloads.iter().filter(is_current) {
+        members.entry(App::of(object)).or_default().push(object);
         let contents = apps.entry(App::of(object)).or_insert_with_key(empty);
         contents.workloads.insert(workload_of(object));
         for name in workload::pod_spec(object)
@@ -166,8 +168,7 @@ pub fn of(workloads: &[Value], claims: &[Value], namespaces: &[Value]) -> Vec<Ap
             .insert(claim.name().to_owned(), title(claim));
     }
     for contents in apps.values_mut() {
-        let own = workloads.iter().filter(is_current);
-        let own = Vec::from_iter(own.filter(|object| contents.has_pod(object)));
+        let own = members.remove(&contents.app).unwrap_or_default();
         contents.container_paths =
             ContainerPaths::of(&own, &Vec::from_iter(contents.claims.keys()));
         let is_project = contents.app.kind == AppKind::ComposeProject;

@@ -43,6 +43,15 @@ pub struct Rates {
     pub pods: Pods,
 }
 
+/// How the CPU usage on a node without an earlier sample is measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FirstRate {
+    /// Over [`WINDOW`], for which the request waits.
+    AfterWindow,
+    /// At once, as the average since each container's start.
+    SinceStart,
+}
+
 struct NodeScrape {
     taken: Instant,
     sample: ResourceSample,
@@ -94,7 +103,11 @@ impl NodeScraper {
     }
 
     /// The usage on each of these nodes that can be scraped.
-    pub async fn of_all(&self, nodes: &[&str]) -> HashMap<String, Arc<Rates>> {
+    pub async fn of_all(
+        &self,
+        nodes: &[&str],
+        first_rate: FirstRate,
+    ) -> HashMap<String, Arc<Rates>> {
         // Evict stale entries, such as those of deleted nodes.
         self.nodes.lock().retain(|_, kept| match kept.try_lock() {
             Ok(kept) => kept.is_current(),
@@ -102,7 +115,10 @@ impl NodeScraper {
         });
         let mut nodes = BTreeSet::from_iter(nodes.iter().copied());
         nodes.remove("");
-        let results = join_all(Vec::from_iter(nodes.iter().map(|node| self.of(node)))).await;
+        let results = join_all(Vec::from_iter(
+            nodes.iter().map(|node| self.of(node, first_rate)),
+        ))
+        .await;
 
         let (mut found, mut failures) = (HashMap::new(), Vec::new());
         for (node, result) in nodes.into_iter().zip(results) {
@@ -119,7 +135,7 @@ impl NodeScraper {
         found
     }
 
-    async fn of(&self, node: &str) -> Result<Arc<Rates>, Status> {
+    async fn of(&self, node: &str, first_rate: FirstRate) -> Result<Arc<Rates>, Status> {
         let kept = Arc::clone(self.nodes.lock().entry(node.to_owned()).or_default());
         let mut kept = kept.lock().await;
         let age = kept.last.as_ref().map(|last| last.taken.elapsed());
@@ -133,6 +149,11 @@ impl NodeScraper {
         let is_current = kept.is_current();
         let before = match kept.last.take().filter(|_| is_current) {
             Some(last) => last,
+            // Not cached, as other clients want the current usage. A metered node's has to be.
+            None if first_rate == FirstRate::SinceStart && metered_until.is_none() => {
+                let now = self.scrape(node).await?;
+                return Ok(Arc::new(rates(&ResourceSample::default(), &now.sample)));
+            }
             None => {
                 let first = self.scrape(node).await?;
                 tokio::time::sleep(WINDOW).await;

@@ -34,6 +34,7 @@ pub use facts::{Failure, LocalNode, Query};
 pub use gather::Source;
 pub use in_process::ServerRoutes;
 pub use kind::{Kind, Subject};
+pub use parse::without_managed_fields;
 pub use report::{Diagnosis, Layer, Overview};
 pub use rules::requests::is_remote;
 pub use text::without_cut_command;

@@ -34,6 +34,11 @@ pub(crate) fn object(kind: Kind, json: &[u8]) -> Fact {
     Without(skipped).parse(json)
 }
 
+/// One object, for a command that reads no manager.
+pub fn without_managed_fields(json: &[u8]) -> serde_json::Result<Value> {
+    Without(IN_OBJECT).read(json)
+}
+
 /// That of a Lease has the server's time of its renewal. That of a Flux object says whether an undo has suspended it.
 fn rules_read_managed_fields(kind: Kind) -> bool {
     matches!(kind, Kind::Lease | Kind::Flux(_))
@@ -44,10 +49,14 @@ fn rules_read_managed_fields(kind: Kind) -> bool {
 struct Without(&'static [&'static str]);
 
 impl Without {
-    fn parse(self, json: &[u8]) -> Fact {
+    fn read(self, json: &[u8]) -> serde_json::Result<Value> {
         let mut input = serde_json::Deserializer::from_slice(json);
-        self.deserialize(&mut input)
-            .and_then(|value| input.end().map(|()| value))
+        let value = self.deserialize(&mut input)?;
+        input.end().map(|()| value)
+    }
+
+    fn parse(self, json: &[u8]) -> Fact {
+        self.read(json)
             .map_err(|error| Failure::Unreachable(format!("the response is not JSON: {error}")))
     }
 }

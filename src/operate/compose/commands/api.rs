@@ -194,7 +194,8 @@ fn write_error(verb: &'static str, object: &Value, error: Error) -> CommandError
 }
 
 fn decode(bytes: &[u8]) -> Result<Value, Error> {
-    serde_json::from_slice(bytes).map_err(|error| Error::Malformed(error.to_string()))
+    sampan_diagnose::without_managed_fields(bytes)
+        .map_err(|error| Error::Malformed(error.to_string()))
 }
 
 /// The kind and name, such as `Service web`, which identify an object of a project.

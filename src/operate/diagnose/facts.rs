@@ -319,6 +319,8 @@ pub struct Facts {
     pub(crate) indexes: Indexes,
     /// By the address of the object.
     pub(crate) examinations: Memo<usize, Examination>,
+    /// Whether a workload has a Pod at work, by the address of the workload.
+    pub(crate) working: Memo<usize, bool>,
     /// By the address of a node's metrics.
     pub(crate) component_states: Memo<usize, ComponentStates>,
     pub(crate) ingress_hosts: HostIndex,

@@ -11,6 +11,7 @@ use crate::facts::{EventField, Fact, Facts, Failure, Query};
 use crate::index::IndexKey;
 use crate::json::{Json, event_time};
 use crate::kind::{Kind, Subject};
+use crate::memo::Memo;
 use crate::report::{Diagnosis, Finding, Layer, State, Step};
 use crate::text::{Text, list, text};
 use crate::url::Url;
@@ -112,12 +113,38 @@ impl<'a> Reader<'a> {
         Self::new(self.facts, self.pending, &self.namespace)
     }
 
-    /// A reader for an object in this namespace, which starts with the layers and gaps of this one.
-    pub(crate) fn continued(&self, pending: &'a Pending, namespace: &str) -> Self {
-        Self {
+    /// Evaluates something about an object of the facts. Once that has waited for no fact, `memo` has the result.
+    pub(crate) fn once<T: Clone>(
+        &self,
+        memo: &Memo<usize, T>,
+        object: &Value,
+        evaluate: impl FnOnce(&Pending) -> T,
+    ) -> T {
+        // A response never moves, so its address identifies an object.
+        let address = std::ptr::from_ref(object).addr();
+        memo.get(&address).unwrap_or_else(|| {
+            let pending = Pending::default();
+            let result = evaluate(&pending);
+            if pending.borrow().is_empty() {
+                memo.insert(address, result.clone());
+            }
+            for (query, need) in pending.into_inner() {
+                self.wait_for(query, need);
+            }
+            result
+        })
+    }
+
+    /// A reader for an object in this namespace, which starts with the layers, gaps and pending queries of this one.
+    pub(crate) fn continued<'p>(&self, pending: &'p Pending, namespace: &str) -> Reader<'p>
+    where
+        'a: 'p,
+    {
+        pending.replace(self.pending.borrow().clone());
+        Reader {
             steps: self.steps.clone(),
             gaps: self.gaps.clone(),
-            ..Self::new(self.facts, pending, namespace)
+            ..Reader::new(self.facts, pending, namespace)
         }
     }
 
@@ -168,7 +195,7 @@ impl<'a> Reader<'a> {
         fact.ok_or_else(|| self.wait_for(query.clone(), need))
     }
 
-    pub(crate) fn wait_for(&self, query: Query, need: Need) -> MissingFact {
+    fn wait_for(&self, query: Query, need: Need) -> MissingFact {
         let mut pending = self.pending.borrow_mut();
         let entry = pending.entry(query).or_insert(need);
         *entry = need.max(*entry);

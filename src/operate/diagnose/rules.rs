@@ -65,7 +65,7 @@ pub(crate) use self::grouping::key_of;
 use crate::facts::{Facts, Failure, Query};
 use crate::json::{Json, join, plain};
 use crate::kind::{FluxKind, Kind, SUBJECTS, Subject};
-use crate::problems::Severity;
+use crate::problems::{ProblemList, Severity};
 use crate::reader::{Need, Outcome, Pending, Reader, Rule};
 use crate::report::{Diagnosis, Finding, Layer, Overview, QUICK_SECONDS};
 use crate::text::{Text, text, title};
@@ -263,7 +263,11 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
         harm::judge(&reader, forecast.subject.as_ref(), &mut forecast.finding);
         forecast.fails()
     });
+    // Only the result of the last evaluation is used, and the list is a large part of each.
     let mut group = |diagnoses: &mut [Diagnosis]| {
+        if reader.is_waiting() {
+            return ProblemList::default();
+        }
         let failing = diagnoses.iter_mut().filter(|diagnosis| diagnosis.fails());
         grouping::list(&reader, namespace, failing.chain(&mut forecasts))
     };
@@ -307,7 +311,7 @@ pub(crate) fn overview(facts: &Facts, pending: &Pending, namespace: &str) -> Ove
         list.unchecked
             .extend(crate::periodic::unchecked(unfinished));
     }
-    if list.is_complete {
+    if list.is_complete && !reader.is_waiting() {
         list.apps = apps::list(&reader, namespace, &diagnoses, &list, &checks);
     }
 

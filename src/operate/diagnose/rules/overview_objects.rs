@@ -33,22 +33,11 @@ pub(super) fn diagnose_all(reader: &Reader<'_>, namespace: &str) -> Vec<Diagnosi
         if !has_shared_lists && kind != Kind::Node {
             continue;
         }
-        // A response never moves, so its address identifies an object.
-        let address = std::ptr::from_ref(object).addr();
-        let examinations = &reader.facts.examinations;
-        let (diagnosis, omissions) = examinations.get(&address).unwrap_or_else(|| {
-            let pending = serving_pending.clone();
-            let own = serving.continued(&pending, object.namespace());
+        let (diagnosis, omissions) = reader.once(&reader.facts.examinations, object, |pending| {
+            let own = serving.continued(pending, object.namespace());
             let finding = examine(&own, kind, object);
             let omissions = own.omissions();
-            let examination = (conclude(own, Subject::of(kind, object), finding), omissions);
-            if pending.borrow().is_empty() {
-                examinations.insert(address, examination.clone());
-            }
-            for (query, need) in pending.into_inner() {
-                reader.wait_for(query, need);
-            }
-            examination
+            (conclude(own, Subject::of(kind, object), finding), omissions)
         });
         reader.inherit(omissions);
         diagnoses.push(diagnosis);

@@ -121,13 +121,18 @@ pub(super) fn live_pods<'a>(
 
 /// Whether a Pod of the workload is ready, and not just for a moment between two crashes.
 pub(super) fn has_working_pod(reader: &Reader<'_>, kind: Kind, object: &Value) -> bool {
-    let works = |pod: &&Value| {
-        is_live(pod)
-            && pod.is_ready()
-            && examine(reader, Kind::Pod, pod)
-                .is_none_or(|finding| finding.listing.severity == Severity::Warning)
+    let look = |reader: &Reader<'_>| {
+        let works = |pod: &&Value| {
+            is_live(pod)
+                && pod.is_ready()
+                && examine(reader, Kind::Pod, pod)
+                    .is_none_or(|finding| finding.listing.severity == Severity::Warning)
+        };
+        Workload::read(reader, kind, object).is_ok_and(|workload| workload.pods.iter().any(works))
     };
-    Workload::read(reader, kind, object).is_ok_and(|workload| workload.pods.iter().any(works))
+    reader.once(&reader.facts.working, object, |pending| {
+        look(&Reader::new(reader.facts, pending, object.namespace()))
+    })
 }
 
 /// An operator replaces an evicted Pod by one of the same name, and no workload shows that.

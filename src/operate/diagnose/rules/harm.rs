@@ -22,13 +22,21 @@ const INTERRUPTED: [i64; 2] = [129, 130];
 
 /// Sets the severity of a finding about `subject`, which is `None` for the cluster itself.
 pub(super) fn judge<T>(reader: &Reader<'_>, subject: Option<&Subject>, finding: &mut Finding<T>) {
-    let is_asked = subject.is_some() && subject == reader.subject;
+    let is_asked = subject.is_some_and(|subject| is_asked(reader, subject));
     let reader = &reader.detached();
     let is_idle = |subject| !is_used(reader, subject, finding, is_asked).unwrap_or(true);
 
     finding.is_remark = finding.listing.is_intended || subject.is_some_and(is_idle);
     if !finding.is_remark && still_serves(reader, &finding.path) {
         finding.listing.severity = Severity::Warning;
+    }
+}
+
+/// Whether the user has named the object, or for a Service the app of its name.
+fn is_asked(reader: &Reader<'_>, subject: &Subject) -> bool {
+    match reader.subject {
+        Some(named) => named == subject,
+        None => subject.kind == Kind::Service && reader.facts.asked.as_ref() == Some(&subject.name),
     }
 }
 

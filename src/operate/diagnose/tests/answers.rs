@@ -256,3 +256,17 @@ async fn the_end_of_the_periodic_checks_is_listed_and_finished_pods_do_not_cause
         assert_eq!(is_named, is_listed, "{phase}: {unchecked:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_app_that_is_named_is_judged_by_the_service_of_its_name() {
+    let spec = json!({"clusterIP": "10.43.0.8", "selector": {"app": "wiki"}, "ports": [{"port": 80, "targetPort": "absent"}]});
+    let world = published().with(Kind::Service, "wiki", json!({"spec": spec}));
+    world.expect_list(&[]).await;
+
+    let (overview, _) = ask(&world, |_| Ok(200.into())).await;
+    let causes = Vec::from_iter(overview.unhealthy().map(|one| &one.finding.cause));
+    assert!(
+        matches!(causes[..], [cause] if cause.contains("targetPort absent")),
+        "{overview}"
+    );
+}

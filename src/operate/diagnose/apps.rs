@@ -13,7 +13,7 @@ use crate::web::Verdict;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AppState {
-    /// It works. A CronJob or a Job works if its last run has succeeded.
+    /// It works. A CronJob or a Job works if its last run has succeeded, and a Compose service's Job also if it keeps running.
     Up,
     /// It serves, but has a problem: a replica is missing, or something is about to go wrong.
     Degraded,
@@ -136,7 +136,7 @@ impl Overview {
             "works, but has a problem"
         } else if apps.iter().any(|app| app.state == AppState::Starting) {
             "has not shown yet that it works"
-        } else if apps.iter().any(|app| app.has_evidence) || apps.iter().all(is_job) {
+        } else if apps.iter().any(|app| app.has_evidence) || apps.iter().all(has_succeeded) {
             "is healthy"
         } else {
             "is running"
@@ -158,9 +158,9 @@ impl Overview {
     }
 }
 
-/// Whether it is judged by how its runs end.
-fn is_job(app: &App) -> bool {
-    [Kind::CronJob, Kind::Job].contains(&app.subject.kind)
+/// Whether an app that is up has shown that by the end of a run.
+fn has_succeeded(app: &App) -> bool {
+    app.subject.kind == Kind::CronJob || app.last_success.is_some()
 }
 
 fn verdict(layer: Layer, text: String) -> Diagnosis {

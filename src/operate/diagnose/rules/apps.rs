@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sampan_types::app::AppKind;
+use sampan_types::app::{AppKind, project_of};
 use serde_json::Value;
 
 use super::grouping::{Grouping, key_of, maker};
@@ -17,6 +17,8 @@ use crate::web::{Answer, PortCheck};
 
 /// The layers between a client and a Pod. A fault there takes an app down although its Pods are ready.
 const FRONT: [Layer; 4] = [Layer::Service, Layer::Policy, Layer::Dns, Layer::Ingress];
+/// A Compose service that runs as a Job counts as a server once it has run for this long.
+const SERVER_SECONDS: i64 = 60;
 
 pub(super) fn list(
     reader: &Reader<'_>,
@@ -128,11 +130,19 @@ fn works(reader: &Reader<'_>, kind: Kind, object: &Value, own: Option<&Diagnosis
     });
     match kind {
         Kind::CronJob => !is_broken && cronjob::has_succeeded(object),
-        Kind::Job => object.holds("Complete").is_some(),
+        Kind::Job => object.holds("Complete").is_some() || keeps_running(reader, object),
         Kind::Pod => !is_broken && object.is_ready(),
         _ if own.is_none() => true,
         _ => workload::has_working_pod(reader, kind, object),
     }
+}
+
+/// A Compose service without a restart policy may be a Job, and need not ever end.
+fn keeps_running(reader: &Reader<'_>, job: &Value) -> bool {
+    project_of(job).is_some()
+        && job.int("status.failed") == 0
+        && reader.age(job, "status.startTime") >= Some(SERVER_SECONDS)
+        && workload::has_working_pod(reader, Kind::Job, job)
 }
 
 /// `is_cut_off` means that its node is away, though not for long enough to be a problem.

@@ -167,3 +167,26 @@ async fn a_worker_may_end_with_success_unless_clients_miss_it() {
         world.expect_list(&Vec::from_iter(problem)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_compose_service_that_keeps_running_as_a_job_is_up() {
+    for (project, age, failed, state) in [
+        ("shop", 300, 0, AppState::Up),
+        ("shop", 10, 0, AppState::Starting),
+        ("shop", 300, 1, AppState::Starting),
+        ("", 300, 0, AppState::Starting),
+    ] {
+        let job = json!({
+            "metadata": {"labels": {sampan_types::keys::COMPOSE_PROJECT: project}},
+            "spec": {"parallelism": 1},
+            "status": {"startTime": ago(age), "active": 1, "failed": failed},
+        });
+        let world = World::healthy()
+            .with(Kind::Job, "worker", job)
+            .pod(owned_by("Job", "worker"));
+        let overview = world.overview(false).await;
+        assert_eq!(overview.list.apps[0].state, state, "{overview}");
+        let verdict = overview.of_app("worker").unwrap().healthy.finding.cause;
+        assert_eq!(verdict == "worker is running.", state == AppState::Up);
+    }
+}

@@ -46,6 +46,7 @@ fn a_service_keeps_its_files_and_its_log_until_docker_would_remove_them() {
     assert_eq!(wait_for_starts(&machine, 2), ids);
     a_stopped_service_has_its_log(&machine);
     assert_eq!(wait_for_starts(&machine, 3), ids);
+    a_long_log_is_whole_and_in_its_place(&machine);
 
     run(
         &machine,
@@ -56,7 +57,6 @@ fn a_service_keeps_its_files_and_its_log_until_docker_would_remove_them() {
     assert_eq!(wait_for_starts(&machine, 4), ids);
     assert_eq!(run(&machine, ROWS).trim(), "4");
 
-    a_long_log_is_whole_and_in_its_place(&machine);
     up_recreates_only_what_changed(&machine);
     down_leaves_only_the_databases_log(&machine);
     a_log_follows_its_database_and_meets_no_other(&machine);
@@ -135,7 +135,7 @@ fn a_long_log_is_whole_and_in_its_place(machine: &PoweredMachine) {
         machine,
         "sampan compose exec -T db sh -c 'seq 5000 >/proc/1/fd/1'",
     );
-    let starts = "start 1, start 2, start 3, start 4";
+    let starts = "start 1, start 2, start 3";
     let numbers = Vec::from_iter((1..=5000).map(|number| number.to_string())).join(", ");
     let expected = format!("{starts}, {numbers}, {starts}, {starts}");
     eventually("the logs are whole", || {

@@ -12,6 +12,10 @@ OWN_VALUES = ("kubeletVersion", "kubeProxyVersion", "systemUUID", "machineID", "
 DRIVER_ANNOTATIONS = {"csi.volume.kubernetes.io/nodeid", "volumes.kubernetes.io/controller-managed-attach-detach"}
 
 
+def driver_of(namespace: str) -> str:
+    return f"{namespace}.csi.test"
+
+
 @dataclass(frozen=True)
 class NodeObjects:
     node: Json
@@ -41,13 +45,18 @@ class NodeObjects:
         boot_id = proc(machine.init, "root/proc/sys/kernel/random/boot_id").strip()
         yield f"Node: isBootIDCurrent={status['nodeInfo']['bootID'] == boot_id}"
 
-    def storage_facts(self, namespace: str) -> Iterator[str]:
-        """What concerns a scenario's CSI driver."""
-        driver = f"{namespace}.csi.test"
+    def volume_facts(self, namespace: str) -> Iterator[str]:
+        """The volumes of a scenario's CSI driver that the Node lists."""
+        driver = driver_of(namespace)
         status = self.node["status"]
         yield from (f"Node: volumeInUse={name}" for name in status.get("volumesInUse", []) if driver in name)
         yield from (f"Node: volumeAttached={one['name']}" for one in status.get("volumesAttached", [])
                     if driver in one["name"])
+
+    def storage_facts(self, namespace: str) -> Iterator[str]:
+        """What concerns a scenario's CSI driver."""
+        driver = driver_of(namespace)
+        yield from self.volume_facts(namespace)
         for one in self.csi_node.get("spec", {}).get("drivers") or []:
             if one["name"] == driver:
                 yield f"CSINode: driver={driver} {one['nodeID']}"

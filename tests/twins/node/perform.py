@@ -139,7 +139,7 @@ class Node:
         return {home.namespace for home in self.homes if not self.progress(home).is_settled()}
 
     def progress(self, home: Home) -> Progress:
-        is_volume_listed = any(fact.startswith("Node: ") for fact in self.objects.storage_facts(home.namespace))
+        is_volume_listed = any(self.objects.volume_facts(home.namespace))
         return Progress(home, self.pods[home.namespace], set(self.processes[home.namespace]), self.ballast.exists(),
                         is_volume_listed)
 

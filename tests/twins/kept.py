@@ -185,7 +185,8 @@ PARTINGS: dict[str, tuple[str, Callable[[Situation], bool]]] = {
     "The Pods of a node that reports Ready=False stay ready when the control plane restarts":
         (r"", situations.has_restarted_beside_unready_node),
     "A container that exits with 0 when its sandbox is replaced runs again, even behind init containers":
-        (r"Pod/|Container/|Process/|Log/|Driver|Step/|Disk", situations.has_restarted_behind_init_containers),
+        (r"Pod/|Container/|Process/|Log/|Driver|Step/|Disk|Node: volume|VolumeAttachment",
+         situations.has_restarted_behind_init_containers),
     "A Compose service that looks like a server is kept running without `restart: always` too; `up` warns of it":
         (r"App/web|Log/web|Files/|Network/|Port/|Directory", situations.has_revived_server),
     "`restart: true` in `depends_on` also restarts a service when its stopped dependency starts again":

@@ -23,8 +23,10 @@ class Settling:
     poll_seconds: float
     quiet_seconds: float
     timeout_seconds: float
-    # The scenarios that hang or keep changing. They hold up no later round.
+    # The scenarios that hang or keep changing. They hold up no later round, unless one that hung has recovered.
     stuck: set[str] = field(default_factory=set)
+    # Those among them that keep changing with nothing due.
+    restless: set[str] = field(default_factory=set)
 
     def wait(self) -> None:
         """Returns once no scenario has changed for a while and none is due, or after the timeout.
@@ -43,9 +45,10 @@ class Settling:
             if clock < self.quiet_seconds:
                 continue
 
-            busy = self.due() | {name for name, moment in changed_at.items() if clock - moment < self.quiet_seconds}
-            if busy <= self.stuck or clock > self.timeout_seconds + self.quiet_seconds:
-                self.stuck = busy
+            due = self.due()
+            busy = due | {name for name, moment in changed_at.items() if clock - moment < self.quiet_seconds}
+            if busy <= (self.stuck & due) | self.restless or clock > self.timeout_seconds + self.quiet_seconds:
+                self.stuck, self.restless = busy, busy - due
                 return
 
 

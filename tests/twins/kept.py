@@ -100,6 +100,8 @@ DELIBERATE_IN_PLACES: Conditional = {
          situations.pods_awaiting_driver),
     "A deleted Pod stays while its driver is still mounting, and on upstream only once that call has timed out":
         (r"", situations.pods_deleted_in_delayed_mount),
+    "While a driver is still mounting one volume of a Pod, `fsGroup` is not yet applied to the others":
+        (r"(directory|file)=/inline", situations.disk_in_delayed_mount),
     "Disk pressure also removes the previous run of a container that stays":
         (r"kubectl\?previous=", situations.logs_after_disk_pressure),
     "Images from archives outlast disk pressure, so the Node still lists some":

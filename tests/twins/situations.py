@@ -102,10 +102,20 @@ def pods_awaiting_driver(situation: Situation) -> set[str]:
     return subjects_of(situation, terminating - find(situation.theirs | situation.ours, r"Process/(\w+)/"))
 
 
+def is_mount_delayed(situation: Situation) -> bool:
+    last = next((step for step in reversed(situation.steps) if step.kind == "Driver"), None)
+    return last is not None and last.verb == "delay" and last.arguments["operation"] in ("Stage", "Publish")
+
+
+def disk_in_delayed_mount(situation: Situation) -> set[str]:
+    """The disk, while a Pod that has not started waits for its driver."""
+    is_pending = find(situation.theirs & situation.ours, r"Pod/(second): phase=Pending")
+    return {"Disk"} if is_pending and is_mount_delayed(situation) else set()
+
+
 def pods_deleted_in_delayed_mount(situation: Situation) -> set[str]:
     """The subjects of one that is gone on upstream, and terminates on Sampan while its volume is being mounted."""
-    last = next((step for step in reversed(situation.steps) if step.kind == "Driver"), None)
-    if not last or last.verb != "delay" or last.arguments["operation"] not in ("Stage", "Publish"):
+    if not is_mount_delayed(situation):
         return set()
     terminating = find(situation.ours, r"Pod/(second): terminating=True")
     return subjects_of(situation, terminating - find(situation.theirs, r"Pod/(\w+): "))

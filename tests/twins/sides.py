@@ -11,7 +11,7 @@ from pathlib import Path
 from machines import NEWNET, Machine, checked, libc, prepare
 from scenario import Scenario, Trace
 
-# A batch of the node twin takes up to 70 minutes on two slow cores.
+# A batch of the node twin takes up to half an hour on two slow cores, and far longer beside other load.
 BATCH_TIMEOUT_SECONDS = 7200
 
 
